@@ -1,4 +1,4 @@
-//! The one place that puts the rooms together.
+//! Starts the agent's components, connects them and shuts them down.
 
 mod fences;
 mod health;
@@ -52,11 +52,9 @@ use tokio::task::JoinSet;
 use tonic::transport::Server;
 use trust::Door;
 
-/// Runs the agent until it is told to stop. The PostgreSQL server is left running: the next agent adopts it, and until then
-/// the guard ends it when its lease is over.
+/// Runs the agent until shutdown.
 ///
-/// # Errors
-/// What kept it from starting, or made it stop, and what to do about it.
+/// PostgreSQL keeps running afterward. The next agent adopts it; until then, the guard kills it if its lease expires.
 pub fn run(file: &NodeFile) -> anyhow::Result<()> {
     let ends_with = major_upgrade::ends_with(file);
     let config = &file.config;
@@ -92,7 +90,7 @@ pub fn run(file: &NodeFile) -> anyhow::Result<()> {
         connector,
     };
     let outcome = runtime.block_on(agent.run(peer, http));
-    // A job that blocks on a child process must not keep the agent from ending.
+    // A task that is blocked on a child process must not delay the agent's exit.
     runtime.shutdown_timeout(Duration::from_secs(2));
     outcome
 }
@@ -119,7 +117,7 @@ impl Agent<'_> {
             .map(|postgres| self.open_server(postgres, kernel_lease.handle().cloned()))
             .transpose()?;
         if let Some((instance, _)) = &server {
-            // Set once, here.
+            // This is the only initialization, so `set` cannot fail.
             let _ = running.server.set(instance.clone());
         }
         let fences = Fences {
@@ -235,7 +233,7 @@ impl Agent<'_> {
             &stop,
             &mut tasks,
         );
-        // Set once, here.
+        // This is the only initialization, so `set` cannot fail.
         let _ = running.node.set(node.clone());
         handle.share_sightings(sightings::source(&node));
         let told = restores
@@ -256,7 +254,7 @@ impl Agent<'_> {
         tasks.spawn(async move { Ok(new_side.await?) });
         self.tell_neighbours(&node, &stop, &mut tasks);
         if let Some(told) = told {
-            // Set once, here.
+            // This is the only initialization, so `set` cannot fail.
             let _ = node.archive.set(told);
         }
         watchman::start(&node, stop.clone())
@@ -326,7 +324,7 @@ impl Agent<'_> {
         ended
     }
 
-    /// Programs around the cluster, from now on.
+    /// Starts the hooks, port forwarding, and the virtual IP and PgBouncer tasks.
     fn tell_neighbours(
         &self,
         node: &Arc<Node>,
@@ -342,7 +340,7 @@ impl Agent<'_> {
         };
         let files = HookFiles::new(&self.config.node.state_dir, self.file.beside.is_some());
         let hooks = Hooks::start(self.config.hooks.clone(), files, node.consensus.clone(), report);
-        // Set once, here.
+        // This is the only initialization, so `set` cannot fail.
         let _ = node.hooks.set(hooks);
         major_upgrade::run_effects(self.file, node, stop, tasks);
         if let Some(addresses) = self
@@ -379,7 +377,7 @@ impl Agent<'_> {
         }
     }
 
-    /// Major upgrades, as far as they concern this node.
+    /// Builds this node's executor for major upgrades.
     fn upgrades(&self, node: &Arc<Node>) -> Arc<Upgrades> {
         Arc::new(Upgrades {
             lasting_error: Default::default(),
@@ -418,8 +416,8 @@ impl Agent<'_> {
             join_only: config.cluster.join_only,
             follows: config.cluster.follows.clone(),
             timing: None,
-            // Not the count of starts, which begins anew in an empty state directory: two agents of one name would pass
-            // for one.
+            // The incarnation would not be unique: it restarts in an empty state directory, so two agents with the same
+            // name could be confused.
             start_id: rand::random(),
             connector: self.connector.clone(),
         }
@@ -460,7 +458,7 @@ impl Agent<'_> {
             .map_err(anyhow::Error::msg)
     }
 
-    /// What takes WAL and backups to the repositories, where there is a server and a repository.
+    /// Starts the archive, or returns `None` if the node has no server or no repository.
     fn start_archive(
         &self,
         instance: Option<&Instance>,
@@ -486,7 +484,7 @@ impl Agent<'_> {
         };
         let (consensus, lease) = (Arc::clone(consensus), lease.clone());
         let sight = move || {
-            // The pledge first: a state that is read afterwards can only be newer.
+            // Read the pledge first, so that the state is at least as new as the pledge.
             let pledge = lease.status().pledge;
             Sight::of(&consensus.state(), consensus.node_id(), pledge)
         };
@@ -532,7 +530,7 @@ impl Agent<'_> {
         {
             node.keep_running();
         }
-        // Before the first decision, which would otherwise assume that there is no repository.
+        // This must precede the first decision, which would otherwise assume that there is no repository.
         if let Some(restores) = restores {
             take_up_restored(&node, restores.as_ref());
             let _ = node.restores.set(restores);
@@ -572,7 +570,7 @@ impl Agent<'_> {
     }
 }
 
-/// Schema changes on this node's server, where it has one.
+/// Builds this node's executor for schema changes.
 fn rollouts(node: &Arc<Node>) -> Arc<Rollouts> {
     let server = node
         .server
@@ -586,7 +584,7 @@ fn rollouts(node: &Arc<Node>) -> Arc<Rollouts> {
     )
 }
 
-/// The epoch under which this node's server takes writes at the moment of the question.
+/// Returns a callback that reports the epoch in which the local server currently accepts writes.
 fn writable(node: &Arc<Node>) -> Box<dyn Fn() -> Option<Epoch> + Send + Sync> {
     let node = node.clone();
     Box::new(move || node.writable())

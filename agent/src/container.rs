@@ -1,5 +1,5 @@
-//! The first process of a container. It does what systemd does elsewhere: it starts the agent again, reaps orphans, and
-//! tells the agent when the whole machine is about to stop.
+//! The init process of a container. Like systemd, it restarts the agent, reaps orphans, and notifies the agent of a
+//! host shutdown.
 
 use crate::config::ConfigError;
 use agent_consensus::{CloneError, TooOld};
@@ -18,16 +18,13 @@ pub const SUPERVISED: &str = "PGCTL_SUPERVISED";
 pub const SHUTDOWN: Signal = Signal::SIGUSR2;
 const RESTART_AFTER: Duration = Duration::from_millis(100);
 
-/// Whether this process is started again when it exits.
+/// Returns whether a supervisor restarts this process when it exits.
 #[must_use]
 pub fn is_supervised() -> bool {
     std::env::var_os(SUPERVISED).is_some() || std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
-/// Runs the agent until the container is stopped, or until starting it again cannot help. Returns its exit code.
-///
-/// # Errors
-/// The agent cannot be started.
+/// Runs the agent until the container stops or a restart cannot help. Returns the agent's exit code.
 pub fn supervise() -> io::Result<u8> {
     nix::sys::prctl::set_child_subreaper(true)?;
     let signals = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);

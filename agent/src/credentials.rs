@@ -1,4 +1,4 @@
-//! What the node's file says of the cluster's secret, and what the secret's file says from then on.
+//! Loads the agent's TLS credentials, and reloads them when their files change.
 
 use crate::config::Security;
 use anyhow::Context;
@@ -7,13 +7,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use trust::{Credentials, Trust, TrustError, Who};
 
-/// How often the secret's file is looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// Whom this agent trusts.
+/// Loads the credentials that `[security]` configures.
 ///
 /// # Errors
-/// The secret's file cannot be read, or holds none.
+///
+/// Fails if the secret or certificate files are unreadable or invalid.
 pub fn trust(security: &Security) -> anyhow::Result<Trust> {
     let file = security.secret_file.as_deref();
     let credentials = match (file, &security.pki) {
@@ -28,14 +28,14 @@ pub fn trust(security: &Security) -> anyhow::Result<Trust> {
     })
 }
 
-/// What takes a changed file over, and says whether there was one.
+/// A callback that reloads changed files and returns whether any had changed.
 pub type Refresh = Arc<dyn Fn() -> Result<bool, TrustError> + Send + Sync>;
 
-/// Takes changed files over, so that secrets and certificates are replaced without a restart.
+/// Polls for changed files until shutdown, so that secrets and certificates can be replaced without a restart.
 pub async fn keep_in_step(refresh: Refresh, mut stop: watch::Receiver<bool>) {
     let mut wrong = String::new();
     loop {
-        // The disk may hang, and must not hold a thread that others need.
+        // A hung disk must not block a runtime worker.
         let own = Arc::clone(&refresh);
         let looked = tokio::task::spawn_blocking(move || own()).await;
         match looked.unwrap_or(Ok(false)) {

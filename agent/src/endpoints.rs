@@ -1,4 +1,5 @@
-//! Tells `pgctl` on this machine where the agents are: this one may listen on any address, and its configuration is for root alone.
+//! Publishes the agents' addresses for `pgctl` on this host. The local agent may listen on any address, and only root
+//! can read its configuration.
 
 use crate::config::NodeConfig;
 use agent_ports::service_manager;
@@ -8,10 +9,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// `pgctl` reads it at its place under the shipped unit, `/run/pgctl/endpoints`: `host:port` with commas between them.
+/// The file contains comma-separated `host:port` entries. With the shipped unit, `pgctl` reads it as
+/// `/run/pgctl/endpoints`.
 const FILE: &str = "endpoints";
 
-/// Writes them into the folder that systemd has made for the agent; there is none where somebody else started it.
+/// Writes the file to the agent's systemd runtime directory. Does nothing if there is none.
 pub fn publish(config: &NodeConfig) {
     let Some(folder) = service_manager::runtime_folders().into_iter().next() else {
         return;
@@ -24,7 +26,7 @@ pub fn publish(config: &NodeConfig) {
     }
 }
 
-/// This agent first, then the others of the node's file.
+/// Lists this agent first, then the other members in `node.toml`.
 fn list(config: &NodeConfig) -> String {
     let others = config
         .cluster
@@ -47,7 +49,8 @@ fn from_here(listen: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, listen.port())
 }
 
-/// Where the folder holds the server's sockets as well, it belongs to the server: no name in it is followed.
+/// Writes the file without following symbolic links. The server's account owns the directory if its sockets are there
+/// too.
 fn write(folder: &Path, text: &str) -> io::Result<()> {
     let aside = folder.join(format!("{FILE}.new"));
     match fs::remove_file(&aside) {

@@ -1,4 +1,4 @@
-//! `pgctl-agent guard`: how the agent starts its guard, and what the guard is made of.
+//! The `pgctl-agent guard` subcommand: its arguments, and the setup of the guard process.
 
 use crate::config::{Log, LogFormat};
 use crate::lease::clock;
@@ -35,7 +35,7 @@ pub struct GuardArguments {
 }
 
 impl GuardArguments {
-    /// The arguments as a command line.
+    /// Returns the command line that starts a guard with these arguments.
     #[must_use]
     pub fn as_command_line(&self) -> Vec<OsString> {
         let format = match self.log_format {
@@ -57,10 +57,11 @@ impl GuardArguments {
         line
     }
 
-    /// Runs the guard until nobody needs it.
+    /// Runs the guard until it is no longer needed.
     ///
     /// # Errors
-    /// If another one is at work for this node, or its socket cannot be made.
+    ///
+    /// Fails if another guard is running for this node, or if the socket cannot be created.
     pub fn run(&self) -> anyhow::Result<()> {
         let log = Log {
             level: self.log_level.clone(),
@@ -96,7 +97,8 @@ impl Freezer for CgroupFreezer {
     }
 }
 
-/// How agent and guard end the server, as long as `rule` is kept.
+/// Returns the callback with which the agent and the guard kill the server. It does nothing if a test has disabled
+/// `rule`.
 #[must_use]
 pub fn kill_by(killer: TreeKiller, rule: Rule) -> Kill {
     Box::new(move |deadline| match rule.is_off() {

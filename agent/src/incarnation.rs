@@ -1,5 +1,5 @@
-//! Counts the starts of this agent, durably: the number tells a lease's renewals, and its receipts, from those of the
-//! agent's former lives.
+//! A durable counter of the agent's starts. It distinguishes this start's lease renewals and receipts from those of
+//! earlier ones.
 
 use agent_ports::durable;
 use agent_ports::sealed::{self, Sealed};
@@ -7,10 +7,11 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// The number of this start: one higher than any before, safe on disk.
+/// Increments the counter durably and returns the new value.
 ///
 /// # Errors
-/// If the file in `state_dir` cannot be read or written, or does not hold the number that was written.
+///
+/// Fails if the file in `state_dir` cannot be read or written, or is damaged.
 pub fn next(state_dir: &Path) -> io::Result<u64> {
     let path = state_dir.join("incarnation");
     let last = match fs::read(&path) {
@@ -35,7 +36,7 @@ pub fn next(state_dir: &Path) -> io::Result<u64> {
 fn read(bytes: &[u8]) -> Option<u64> {
     match sealed::open(bytes) {
         Sealed::Whole(text) => text.parse().ok(),
-        // By an agent that knew no seal.
+        // An older agent wrote this without a checksum.
         Sealed::Plain(bytes) => std::str::from_utf8(bytes).ok()?.parse().ok(),
         Sealed::Damaged => None,
     }

@@ -1,4 +1,4 @@
-//! pgctl-agent: the shell around the pure core.
+//! The agent's I/O layer: observes the node, calls the pure decisions in `agent_core` and executes their results.
 
 pub mod app;
 pub mod config;

@@ -1,4 +1,4 @@
-//! `pgctl-agent`: reads its configuration, starts, and runs until it is told to stop.
+//! Entry point of `pgctl-agent`: loads the configuration and runs the agent until shutdown.
 
 use agent::config::{self, ConfigError, Loaded};
 use agent::guard_command::GuardArguments;
@@ -130,7 +130,7 @@ fn run(arguments: Arguments, mut loaded: Loaded) -> anyhow::Result<()> {
         Err(error) if error.is::<Replaced>() => {
             tracing::info!("{error}");
             let mut line = std::env::args_os();
-            // The process keeps the name of the file, which `/proc/self/exe` would replace.
+            // Executing the real path preserves the process name, which `/proc/self/exe` would change.
             let program = std::env::current_exe().ok().filter(|path| path.exists());
             let mut command = std::process::Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
             let error = command.arg0(line.next().unwrap_or_default()).args(line).exec();
@@ -140,7 +140,7 @@ fn run(arguments: Arguments, mut loaded: Loaded) -> anyhow::Result<()> {
     }
 }
 
-/// Says what is wrong with a configuration that can be read, and how much room its times leave.
+/// Implements `--check-config`: validates the credentials and PostgreSQL settings, and prints a summary.
 fn check(loaded: &Loaded) -> ExitCode {
     if let Err(error) = credentials::trust(&loaded.config.security) {
         telemetry::complain(format!("{error:#}"));
@@ -170,7 +170,7 @@ fn check(loaded: &Loaded) -> ExitCode {
     print(&format!("{}\n", loaded.summary()))
 }
 
-/// Whoever reads it may stop before the end, as `head` does: that is no error.
+/// Writes to standard output. A broken pipe is not an error, because a reader such as `head` may exit early.
 fn print(text: &str) -> ExitCode {
     match std::io::stdout().lock().write_all(text.as_bytes()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
@@ -183,7 +183,8 @@ fn print(text: &str) -> ExitCode {
     }
 }
 
-/// The unit starts the agent again after every end but that of one that has to be replaced first.
+/// Returns a distinct exit code if the agent must be upgraded first. systemd restarts the agent after any other
+/// failure.
 fn exit_code(error: &anyhow::Error) -> ExitCode {
     if let Some(CloneError::Refused { .. }) = error.downcast_ref() {
         return ExitCode::from(CloneError::EXIT_CODE);

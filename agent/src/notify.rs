@@ -1,4 +1,4 @@
-//! What systemd is told.
+//! Sends readiness, status and watchdog notifications to systemd.
 
 use crate::driver::node::Node;
 use agent_core::view::Server;
@@ -9,33 +9,33 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How often the watchdog is told at most; its period in the unit is several times this.
+/// The minimum interval between watchdog notifications. The unit's `WatchdogSec=` is several times longer.
 const EVERY: Duration = Duration::from_secs(1);
-/// How much time to stop in is asked for each time.
+/// The extension of the stop timeout that each notification requests.
 const MORE_TIME_USEC: u32 = 20_000_000;
 
 /// Once set, the role no longer replaces the shutdown status.
 static STOPPING: AtomicBool = AtomicBool::new(false);
 
 fn send(states: &[NotifyState<'_>]) {
-    // Without systemd there is nobody to tell, and that is no error.
+    // A failed notification is harmless, because the agent also runs without systemd.
     if let Err(error) = sd_notify::notify(states) {
         tracing::debug!(%error, "could not notify systemd");
     }
 }
 
-/// The agent's ports answer.
+/// Reports that the agent's ports accept connections.
 pub fn ready(status: &str) {
     send(&[NotifyState::Ready, NotifyState::Status(status)]);
 }
 
-/// The agent is ending.
+/// Reports that the agent is stopping.
 pub fn stopping() {
     STOPPING.store(true, Ordering::Relaxed);
     send(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
 }
 
-/// Asks for time to stop in, as long as it takes: the unit's `TimeoutStopSec=` is for an agent that does not answer.
+/// Keeps extending the stop timeout. The unit's `TimeoutStopSec=` then applies only to a hung agent.
 pub async fn keep_stopping() -> Infallible {
     STOPPING.store(true, Ordering::Relaxed);
     loop {
@@ -47,7 +47,7 @@ pub async fn keep_stopping() -> Infallible {
     }
 }
 
-/// Tells the service manager's watchdog that the agent lives while it waits for its cluster, however long that takes.
+/// Feeds systemd's watchdog while the agent waits to join its cluster.
 pub async fn keep_alive_without_a_cluster() -> Infallible {
     loop {
         send(&[NotifyState::Watchdog]);
@@ -55,9 +55,10 @@ pub async fn keep_alive_without_a_cluster() -> Infallible {
     }
 }
 
-/// Tells the service manager's watchdog that the agent lives: after each turn of the node's loop, and only if the lease's
-/// thread has turned as well. So whichever hangs, the watchdog's time runs from its last turn. A witness has no loop.
-/// Also updates the status line when the node's role changes.
+/// Feeds systemd's watchdog, and updates the status line when the node's role changes.
+///
+/// A notification is sent only if both the node loop and the lease thread have made progress, so the watchdog fires if
+/// either hangs. A witness has no node loop.
 pub async fn keep_alive(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let mut turns = node.heartbeat.subscribe();
     let mut leased = node.lease.turns();
@@ -72,7 +73,7 @@ pub async fn keep_alive(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         let turned = async {
             tokio::time::sleep(EVERY).await;
             if node.server.is_some() {
-                // Its sender is the node itself.
+                // This cannot fail, because `node` owns the sender.
                 let _ = turns.changed().await;
             }
         };

@@ -1,4 +1,4 @@
-//! What is known of this node's server before it is looked at: from the node's file, and from the cluster's secrets.
+//! Derives the local server's configuration and credentials from `node.toml` and the cluster state.
 
 use crate::config::{NodeConfig, Postgres};
 use agent_core::cluster::{ClusterState, Member, MemberKind};
@@ -6,7 +6,6 @@ use agent_ports::WalCommands;
 use agent_postgres::{Credentials, InstanceConfig};
 use std::collections::BTreeMap;
 
-/// What the node's configuration says of its server.
 #[must_use]
 pub fn server_config(
     config: &NodeConfig,
@@ -35,7 +34,7 @@ pub fn server_config(
     }
 }
 
-/// The roles of the servers among themselves. Those of a cluster that follows another one have the roles of that one.
+/// Returns the roles for replication and rewind. A standby cluster uses the role of its source cluster.
 #[must_use]
 pub fn credentials(state: &ClusterState) -> Credentials {
     if let Some(following) = state.following.as_ref().filter(|_| state.follows_another_site()) {
@@ -58,7 +57,7 @@ pub fn credentials(state: &ClusterState) -> Credentials {
     }
 }
 
-/// This node as the cluster shall know it.
+/// Returns this node's member entry for the replicated state.
 #[must_use]
 pub fn member(config: &NodeConfig) -> Member {
     Member {
@@ -80,7 +79,7 @@ pub fn member(config: &NodeConfig) -> Member {
     }
 }
 
-/// By which clients and other nodes reach the server.
+/// Returns the host names and addresses at which the server can be reached, for its certificate.
 #[must_use]
 pub fn names_of_server(config: &NodeConfig, postgres: &Postgres) -> Vec<String> {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").ok();
@@ -97,7 +96,7 @@ pub fn names_of_server(config: &NodeConfig, postgres: &Postgres) -> Vec<String> 
         .chain(host)
         .chain(here)
     {
-        // A machine without a name has something else there, which no certificate can bear.
+        // A host without a name has a placeholder, which is not valid in a certificate.
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':' | '*');
         let fits = !name.is_empty() && name.chars().all(plain);
         if fits && !names.contains(&name) {

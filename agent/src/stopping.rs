@@ -1,5 +1,7 @@
-//! What the end of the agent means for its server: nothing, if only the agent is stopped or started anew; if the machine is, the
-//! server is stopped in order, and a primary hands over first.
+//! Signal handling and shutdown.
+//!
+//! Stopping or restarting the agent leaves the server running. On a host shutdown the server is stopped cleanly, after
+//! a switchover if it is the primary.
 
 use crate::driver::node::Node;
 use crate::upgrade::{NewAgentRequest, NodeFile};
@@ -14,12 +16,12 @@ use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// What there is to stop, as soon as it is known.
+/// The components to stop on a host shutdown. Each is set once it exists.
 #[derive(Clone, Default)]
 pub struct Stoppable {
     /// The server; a witness has none.
     pub server: Arc<OnceLock<Instance>>,
-    /// This node, from the moment on in which it is in its cluster and looks after the server.
+    /// Set once the node has joined its cluster and manages the server.
     pub node: Arc<OnceLock<Arc<Node>>>,
     /// The new cluster's agent during a major upgrade.
     pub new_agent: Arc<OnceLock<mpsc::UnboundedSender<NewAgentRequest>>>,
@@ -43,20 +45,21 @@ impl Stoppable {
     }
 }
 
-/// Who tells an agent to stop, besides signals.
+/// What stops the agent, in addition to signals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndsWith {
-    /// Nobody.
+    /// Only signals.
     Signals,
-    /// Whoever holds the other end of its standard input: the agent that has started it.
+    /// The end of standard input, which the parent agent holds open.
     StandardInput,
 }
 
-/// Comes back when standard input is at its end; never, if that is nobody's word. Any input asks to stop the server too.
+/// Waits for the end of standard input, or forever if that is not the trigger. Returns whether there was any input,
+/// which requests that the server be stopped too.
 async fn left_alone(ends_with: EndsWith) -> bool {
     let (sender, ended) = oneshot::channel();
     if ends_with == EndsWith::StandardInput {
-        // Not on the runtime's own threads, which would be waited for at the end.
+        // Use a plain thread, because the runtime waits for its blocking threads at shutdown.
         std::thread::spawn(move || {
             let read = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
             sender.send(read.is_ok_and(|bytes| bytes > 0))
@@ -119,10 +122,7 @@ async fn reload_on(
     }
 }
 
-/// Becomes true after a signal to stop, when the agent may end.
-///
-/// # Errors
-/// If the signals cannot be waited for.
+/// Installs the signal handlers. The returned value becomes true when the agent should exit.
 pub fn on_signal(
     running: Stoppable,
     ends_with: EndsWith,
@@ -168,8 +168,10 @@ pub fn on_signal(
     Ok(receiver)
 }
 
-/// Why a part of the agent ended by itself: those that follow the replicated state end with the consensus, and may be seen
-/// to end before it is.
+/// Returns the error to report when a task exits unexpectedly.
+///
+/// Tasks that follow the replicated state exit when Raft stops, possibly before its error is visible, so this waits
+/// briefly for that error.
 pub async fn ended_without_a_word(node: &Node) -> anyhow::Error {
     tokio::time::timeout(Duration::from_secs(1), consensus_failed(node))
         .await
@@ -178,13 +180,13 @@ pub async fn ended_without_a_word(node: &Node) -> anyhow::Error {
         })
 }
 
-/// Comes back when this node's consensus has ended.
+/// Waits until Raft stops on this node, and returns the error.
 pub async fn consensus_failed(node: &Node) -> anyhow::Error {
     let error = node.consensus.failed().await;
     anyhow::anyhow!("agent is exiting because Raft has stopped on this node: {error}")
 }
 
-/// Ends the server if this node holds a lease, and waits for it, and for the watchdog to be closed upon its receipt.
+/// Fences the server if this node holds a lease. Then waits briefly for the watchdog to be disarmed.
 pub async fn give_up(node: &Node) {
     let status = node.lease.status();
     node.lease.stop_renewing(status.epoch);
@@ -193,7 +195,7 @@ pub async fn give_up(node: &Node) {
         .as_ref()
         .filter(|_| status.deadline.is_some() || status.suspended)
     {
-        // What does not end in this time is the guard's.
+        // After this timeout, the guard is left to kill the server.
         let _ = tokio::time::timeout(Duration::from_secs(10), server.fencer.end_server(status.epoch)).await;
     }
     let armed = || {
@@ -207,7 +209,8 @@ pub async fn give_up(node: &Node) {
     }
 }
 
-/// For a server that has stopped for good. Its expired lease would block the next server on that port.
+/// Removes the kernel lease of a server that has stopped permanently. The expired lease would block the next server on
+/// that port.
 pub(crate) fn remove_kernel_lease(listen: std::net::SocketAddr, state_dir: &std::path::Path) {
     if let Ok(Some(gate)) = Gate::find(Place::new(listen, state_dir), Box::new(crate::lease::clock::read))
         && let Err(error) = gate.remove()

@@ -1,4 +1,4 @@
-//! The agent's log.
+//! Sets up the agent's logging.
 
 use crate::config::{Log, LogFormat};
 use std::fmt::Display;
@@ -10,7 +10,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::writer::MakeWriterExt;
 
-/// Priorities as the journal takes them at the beginning of a line (sd-daemon(3)).
+/// The priority prefixes that the journal reads at the start of a line (sd-daemon(3)).
 const CRITICAL: &str = "<2>";
 const ERROR: &str = "<3>";
 const WARNING: &str = "<4>";
@@ -38,13 +38,14 @@ fn with_crate_targets(directives: &str) -> String {
     })
 }
 
-/// Sends the log to standard error, where systemd picks it up. `level` is a level or tracing's directives.
+/// Starts logging to standard error.
 ///
 /// # Errors
-/// If the level is not understood.
+///
+/// Fails if `log.level` is neither a level nor valid tracing directives.
 pub fn start(log: &Log) -> Result<(), String> {
-    // openraft warns of each packet that a dead peer does not answer, many times a second.
-    // tokio-postgres logs statements, including their passwords, at debug level.
+    // openraft logs a warning for each unanswered message to a dead peer, many times a second. tokio-postgres logs
+    // statements, including their passwords, at debug level.
     let directives = format!(
         "openraft=error,h2=warn,hyper=warn,tonic=warn,tower=warn,tokio_postgres=info,{}",
         with_crate_targets(&log.level)
@@ -65,14 +66,16 @@ pub fn start(log: &Log) -> Result<(), String> {
     .map_err(|error| format!("could not initialize logging: {error}"))
 }
 
-/// Tells why the program ends, to whoever started it: a person, or systemd.
+/// Prints an error to standard error, bypassing the logger.
 pub fn complain(why: impl Display) {
     let journal = goes_to_the_journal();
     Output { journal }.tell(ERROR, why);
 }
 
-/// Whether standard error is the journal's: systemd names the stream that it has made (systemd.exec(5), `$JOURNAL_STREAM`), and
-/// whoever starts the agent from another service may have replaced it.
+/// Returns whether standard error is connected to the journal.
+///
+/// `$JOURNAL_STREAM` (systemd.exec(5)) is compared with the actual stream, because a parent process may have redirected
+/// it.
 #[must_use]
 pub fn goes_to_the_journal() -> bool {
     let Some(named) = std::env::var_os("JOURNAL_STREAM") else {
@@ -82,7 +85,7 @@ pub fn goes_to_the_journal() -> bool {
         .is_ok_and(|stream| *named == *format!("{}:{}", stream.dev(), stream.ino()))
 }
 
-/// Standard error, each line with its priority where the journal reads it.
+/// Standard error. If it is the journal, each line gets a priority prefix.
 #[derive(Clone, Copy)]
 struct Output {
     journal: bool,
@@ -91,7 +94,7 @@ struct Output {
 impl Output {
     fn tell(self, priority: &'static str, text: impl Display) {
         let mut lines = self.lines(priority);
-        // Nobody is left to be told that this failed.
+        // There is nowhere to report a failure.
         let _ = lines.write_all(format!("{text}\n").as_bytes());
     }
 
@@ -136,7 +139,7 @@ impl<W: Write> Write for OneLine<W> {
     }
 }
 
-/// Takes whole lines, and puts the same before each.
+/// A writer that prefixes each line with a priority. Each write must consist of complete lines.
 struct Lines<W> {
     priority: &'static str,
     to: W,
@@ -147,7 +150,7 @@ impl<W: Write> Write for Lines<W> {
         if self.priority.is_empty() {
             return self.to.write(text);
         }
-        // In one piece, so that no other thread's line gets between.
+        // Use a single write, so that lines from other threads are not interleaved.
         let mut marked = Vec::with_capacity(text.len() + 8);
         for line in text.split_inclusive(|byte| *byte == b'\n') {
             marked.extend_from_slice(self.priority.as_bytes());

@@ -1,4 +1,5 @@
-//! Rubbish on the socket of `pgctl-wal`: whatever is asked, nothing is called archived that is not, and the archive goes on.
+//! Fuzzes the socket of `pgctl-wal`. No request may be falsely acknowledged as archived, and the archive must keep
+//! responding.
 
 use agent_archive::{Archive, ArchiveConfig, Sight};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
@@ -28,7 +29,7 @@ const QUESTIONS: &[&str] = &[
     "follow 000000010000000000000001.partial\n",
 ];
 
-/// A server without data: there is nothing that could be archived.
+/// A server without data, so nothing can be archived.
 struct Nothing;
 
 fn none<T>() -> BoxFuture<'static, Result<T, String>> {
@@ -72,11 +73,11 @@ fn question() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-/// The answer; empty where none came before the connection was closed.
+/// Returns the reply, which is empty if the connection was closed without one.
 fn ask(socket: &Path, question: &[u8]) -> Vec<u8> {
     let mut stream = UnixStream::connect(socket).expect("it listens");
     stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
-    // It may stop reading what is too long.
+    // The agent may stop reading an oversized request.
     let _ = stream.write_all(question);
     let _ = stream.shutdown(Shutdown::Write);
     let mut answer = Vec::new();
@@ -121,7 +122,7 @@ fn rubbish_archives_nothing_and_stops_nothing() {
         assert!(begun.elapsed() < PATIENCE, "it does not listen");
         std::thread::sleep(Duration::from_millis(5));
     }
-    // Whoever connects and says nothing keeps nobody waiting.
+    // Idle connections must not block other clients.
     let silent: Vec<UnixStream> = (0..20)
         .map(|_| UnixStream::connect(&socket).expect("it listens"))
         .collect();

@@ -1,13 +1,12 @@
-//! Raft with this house's store and state machine in simulated time: lost and late messages, one-way cuts, crashes,
-//! torn writes and slow disks, by seed. Safety is checked all the time; at the end the faults stop, and the group has
-//! to come back.
+//! Runs Raft with the agent's log store and state machine in simulated time. Each seed injects lost and delayed
+//! messages, one-way partitions, crashes, torn writes and slow disks. Safety is checked throughout. At the end the
+//! faults stop, and the group must recover.
 //!
-//! Time is tokio's paused clock, all nodes share one thread, and every random choice comes from the seed. tokio's own
-//! watch channel wakes its waiters in an order of its own, which only an unstable build flag could fix; the simulated
-//! runtime brings a watch channel that wakes them in the order in which they came. So the same seed gives the same
-//! messages at the same times, with an ordinary build.
+//! Runs are deterministic: time is tokio's paused clock, all nodes share one thread, and every random choice derives
+//! from the seed. tokio's watch channel wakes its waiters in a random order that only an unstable build flag can fix,
+//! so the simulated runtime has its own FIFO watch channel.
 //!
-//! `PGCTL_RAFT_SEEDS` says how many seeds to run, `PGCTL_RAFT_SEED` runs one and prints what it finds.
+//! `PGCTL_RAFT_SEEDS` sets the number of seeds. `PGCTL_RAFT_SEED` runs a single seed and prints its outcome.
 #![allow(
     clippy::print_stdout,
     reason = "what a run was like is worth seeing with --nocapture"
@@ -32,7 +31,7 @@ fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().and_then(|text| text.parse().ok())
 }
 
-/// Runs the seeds on two threads, each with runtimes of its own.
+/// Runs the seeds on two threads. Each seed gets its own runtime.
 fn run_all(seeds: std::ops::Range<u64>, plan: Plan) -> Vec<Outcome> {
     let half = |rest: u64| {
         let seeds = seeds.clone();

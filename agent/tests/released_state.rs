@@ -1,4 +1,4 @@
-//! An agent takes over the state directory of each release. `released/README.md` describes the fixtures.
+//! Tests that an agent can read the state directory of each release. `released/README.md` describes the fixtures.
 
 use agent::incarnation;
 use agent::lease::PledgeFile;

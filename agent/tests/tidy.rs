@@ -1,4 +1,5 @@
-//! The house's own rules, as tests: who may know whom, how long a file may be, and that every reason is explained.
+//! Enforces project rules: the allowed dependencies between modules, a file length limit, and documentation for every
+//! reason.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -28,7 +29,7 @@ fn sources(below: &str) -> Vec<(PathBuf, String)> {
     found
 }
 
-/// The longest that a source file may be. A longer one holds two rooms.
+/// The maximum length of a source file. A longer file should be split into modules.
 const LINES_MAX: usize = 600;
 
 #[test]
@@ -100,7 +101,7 @@ fn modules_of_the_agent_are_layered() {
     }
 }
 
-/// The ids that the core's reasons are made with.
+/// Returns the IDs of all reasons in the core's source.
 fn reason_ids() -> Vec<String> {
     let mut ids = Vec::new();
     for (_, text) in sources("agent/core/src") {

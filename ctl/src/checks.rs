@@ -1,4 +1,4 @@
-//! Questions to a server whose answers are findings: what is wrong, as it was seen, and what mends it.
+//! Runs SQL checks against a server and reports their findings. Used by `pgctl audit` and `pgctl doctor`.
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -45,14 +45,14 @@ pub struct HostFinding {
     pub hint: String,
 }
 
-/// One question. Its rows are findings: the evidence, and what mends it.
+/// An SQL check. Each result row is a finding, with the evidence in the first column and a hint in the second.
 pub struct Check {
     id: &'static str,
     severity: Severity,
     source: Source,
 }
 
-/// A question that is asked once.
+/// Defines a check that runs once per server.
 pub const fn server(id: &'static str, severity: Severity, sql: &'static str) -> Check {
     Check {
         id,
@@ -61,7 +61,7 @@ pub const fn server(id: &'static str, severity: Severity, sql: &'static str) -> 
     }
 }
 
-/// A question that is asked in each database.
+/// Defines a check that runs in each database.
 pub const fn database(id: &'static str, severity: Severity, sql: &'static str) -> Check {
     Check {
         id,
@@ -99,13 +99,13 @@ impl Common {
 struct Finding {
     id: &'static str,
     severity: Severity,
-    /// `null` where it is of the whole server.
+    /// `None` for a server-wide finding.
     database: Option<String>,
     evidence: String,
     mend: String,
 }
 
-/// A question without an answer: it is not known whether all is well.
+/// A check that could not run, so its result is unknown.
 #[derive(Serialize)]
 struct Unanswered {
     id: &'static str,
@@ -188,10 +188,10 @@ impl Report {
     }
 }
 
-/// Asks all of `checks`, the server's once and the databases' in each, and tells what was found.
+/// Runs all checks, prints the findings, and returns the exit code.
 ///
 /// # Errors
-/// There is no session with the server.
+/// Fails if the server is unreachable.
 pub async fn run(format: Format, args: &Common, checks: &[Check]) -> Result<ExitCode, Failure> {
     let report = look(args, checks).await?;
     match format {
@@ -205,10 +205,11 @@ pub async fn run(format: Format, args: &Common, checks: &[Check]) -> Result<Exit
     Ok(ExitCode::from(u8::from(found || !report.unanswered.is_empty())))
 }
 
-/// The same as numbers, in Prometheus's text format: how often each check has found something. One without an answer has no number.
+/// Runs all checks and prints the number of findings of each in Prometheus text format. A check that could not run is
+/// omitted.
 ///
 /// # Errors
-/// There is no session with the server.
+/// Fails if the server is unreachable.
 pub async fn metrics(name: &str, args: &Common, checks: &[Check]) -> Result<ExitCode, Failure> {
     let report = look(args, checks).await?;
     output::line(format!(
@@ -261,7 +262,7 @@ async fn look(args: &Common, checks: &[Check]) -> Result<Report, Failure> {
             }),
         }
     }
-    // The worst first; otherwise as they were asked.
+    // Sort by descending severity. The sort is stable, so checks otherwise keep their order.
     report
         .findings
         .sort_by_key(|finding| std::cmp::Reverse(finding.severity));

@@ -1,4 +1,4 @@
-//! The command line.
+//! Defines the command line: global options, subcommands and the top-level help.
 
 use crate::commands::{
     access, audit, backup, completions, config, context, ddl, doctor, dsn, dump, events, explain, failover,
@@ -246,7 +246,7 @@ pub enum Command {
     Version(version::Args),
 }
 
-/// What is given beside any command.
+/// The options that apply to every command.
 #[derive(Debug)]
 pub struct Globals {
     pub endpoint: Option<String>,
@@ -258,10 +258,10 @@ pub struct Globals {
 }
 
 impl Globals {
-    /// A session with the agents that were named.
+    /// Creates a session with the configured agents.
     ///
     /// # Errors
-    /// What was given is no list of agents.
+    /// Fails if the endpoints or credentials are invalid.
     pub fn session(&self) -> Result<Session, Failure> {
         let endpoints = crate::context::endpoints(self.endpoint.as_deref(), self.cluster.as_deref())?;
         let trust = crate::proof::trust(

@@ -1,28 +1,28 @@
-//! Where the cluster is found: the command line, then `PGCTL_ENDPOINT`, then the context file, then what the agent of this
-//! machine says.
+//! Determines the agents' addresses. In order of precedence, they come from the command line, `PGCTL_ENDPOINT`, the
+//! context file, or the file that the local agent publishes.
 
 use crate::failure::Failure;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// The agents' gRPC port where none is named.
+/// The default gRPC port of agents.
 const DEFAULT_PORT: u16 = 7432;
-/// Where an agent that systemd has started tells where it and the others are.
+/// The file in which an agent started by systemd publishes the addresses of all agents.
 const OF_THIS_MACHINE: &str = "/run/pgctl/endpoints";
 
-/// The content of the context file.
+/// The saved connection settings for one cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Context {
-    /// `host:port` of agents, in the order in which they are tried.
+    /// The agents' `host:port` addresses, in the order in which they are tried.
     pub endpoints: Vec<String>,
-    /// What the agents are shown: see `crate::proof`.
+    /// The file with the cluster secret or a credential.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_file: Option<PathBuf>,
 }
 
-/// The context file: the cluster that is meant where none is named, and others by name.
+/// The contents of the context file: the default cluster, and other clusters by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Contexts {
@@ -35,7 +35,7 @@ pub struct Contexts {
 }
 
 impl Contexts {
-    /// That of a cluster, or the one without a name; `None` where it was not written.
+    /// Returns the context of the named cluster, or the default context. Returns `None` if it was never saved.
     pub fn of(&self, cluster: Option<&str>) -> Option<Context> {
         match cluster {
             Some(name) => self.clusters.get(name).cloned(),
@@ -57,10 +57,11 @@ impl Contexts {
     }
 }
 
-/// Where the context file is: `$PGCTL_CONTEXT`, or `pgctl/context.toml` where the user's configuration is.
+/// Returns the path of the context file: `$PGCTL_CONTEXT`, or `pgctl/context.toml` in the user's configuration
+/// directory.
 ///
 /// # Errors
-/// There is no home directory.
+/// Fails if there is no home directory.
 pub fn path() -> Result<PathBuf, Failure> {
     let variable = |name: &str| {
         std::env::var_os(name)
@@ -78,10 +79,10 @@ pub fn path() -> Result<PathBuf, Failure> {
         })
 }
 
-/// The context of a cluster that was named, or of the one that is meant without; `None` if nothing was written of that.
+/// Loads the context of the named cluster, or the default context. Returns `None` if no default is saved.
 ///
 /// # Errors
-/// The file cannot be read or is of another form, or has nothing of the cluster that was named.
+/// Fails if the file is unreadable or invalid, or does not contain the named cluster.
 pub fn load(cluster: Option<&str>) -> Result<Option<Context>, Failure> {
     let contexts = load_all()?.unwrap_or_default();
     match (contexts.of(cluster), cluster) {
@@ -100,10 +101,10 @@ pub fn load(cluster: Option<&str>) -> Result<Option<Context>, Failure> {
     }
 }
 
-/// The context file's content; `None` if there is no such file.
+/// Loads the context file, or returns `None` if it does not exist.
 ///
 /// # Errors
-/// It cannot be read, or is of another form.
+/// Fails if the file is unreadable or invalid.
 pub fn load_all() -> Result<Option<Contexts>, Failure> {
     let path = path()?;
     let shown = path.display();
@@ -119,10 +120,7 @@ pub fn load_all() -> Result<Option<Contexts>, Failure> {
     }
 }
 
-/// Writes the context file, and the directories above it; tells where.
-///
-/// # Errors
-/// It cannot be written.
+/// Writes the context file, creating its parent directories, and returns its path.
 pub fn store(context: &Contexts) -> Result<PathBuf, Failure> {
     let path = path()?;
     let failed = |error: &dyn std::fmt::Display| {
@@ -139,10 +137,10 @@ pub fn store(context: &Contexts) -> Result<PathBuf, Failure> {
     Ok(path)
 }
 
-/// The agents to try, in their order.
+/// Returns the agents to try, in order.
 ///
 /// # Errors
-/// What was given is no list of `host[:port]`, or the context file is of another form.
+/// Fails if `given` is not a list of `host[:port]`, or if the context file is invalid.
 pub fn endpoints(given: Option<&str>, cluster: Option<&str>) -> Result<Vec<String>, Failure> {
     if let Some(given) = given {
         return parse(given.split(','));
@@ -154,7 +152,8 @@ pub fn endpoints(given: Option<&str>, cluster: Option<&str>) -> Result<Vec<Strin
     }
 }
 
-/// What the agent has written; the usual port of this machine where there is nothing of use.
+/// Returns the addresses that the local agent has published. Falls back to `PGCTL_PEER__LISTEN`, and then to the
+/// default port on localhost.
 fn of_this_machine(file: &Path) -> Vec<String> {
     limits::read_to_string(file)
         .ok()
@@ -163,10 +162,10 @@ fn of_this_machine(file: &Path) -> Vec<String> {
         .unwrap_or_else(|| vec![format!("127.0.0.1:{DEFAULT_PORT}")])
 }
 
-/// Reads a list of `host[:port]`.
+/// Parses a list of `host[:port]`.
 ///
 /// # Errors
-/// One is of another form, or there is none.
+/// Fails if an entry is invalid or the list is empty.
 pub fn parse<'a>(given: impl IntoIterator<Item = &'a str>) -> Result<Vec<String>, Failure> {
     let given = given
         .into_iter()
@@ -188,7 +187,7 @@ fn endpoint(given: &str) -> Result<String, Failure> {
         ))
     };
     let (host, port) = match given.rsplit_once(':') {
-        // An IPv6 address without a port has colons of its own.
+        // An IPv6 address contains colons even without a port.
         Some((host, _)) if given.starts_with('[') && !host.ends_with(']') => (given, None),
         Some((host, port)) => (host, Some(port)),
         None => (given, None),

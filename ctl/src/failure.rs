@@ -1,35 +1,36 @@
-//! How a command ends if not well, and with which exit code. The codes are stable: scripts depend on them.
+//! The ways in which a command can fail, and their exit codes. The codes are stable, because scripts depend on them.
 
 use crate::output::plain;
 use std::process::ExitCode;
 use tonic::Status;
 
-/// Why a command did not do what it was asked.
+/// The reason why a command failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
-    /// The cluster refused, or the request failed and nothing is in doubt. Exit code 1.
+    /// The request was rejected or failed, and its outcome is certain. Exit code 1.
     Refused {
         id: String,
         message: String,
         next: String,
     },
-    /// The command line makes no sense. Exit code 2, as clap's own.
+    /// The command line is invalid. Exit code 2, the same as clap's.
     Usage { message: String },
-    /// The request was sent, and whether it was carried out is not known. Exit code 3.
+    /// The request was sent, but it is unknown whether it was executed. Exit code 3.
     Unknown { message: String, next: String },
     /// No agent could be reached. Exit code 4.
     Unreachable { tried: Vec<String> },
-    /// The operator answered no. Exit code 5.
+    /// The operator declined the confirmation. Exit code 5.
     Declined,
-    /// There is no such WAL, and that is known. Exit code 1; said to nobody, for a recovery asks for much that is not there.
+    /// The requested WAL file definitely does not exist. Exit code 1, without a message, because recovery routinely
+    /// requests missing files.
     Absent,
-    /// A recovery must stop here and not end. Exit code 200, which PostgreSQL takes for just that.
+    /// Recovery must abort rather than complete. Exit code 200, which PostgreSQL treats as fatal.
     StopRecovery { message: String },
-    /// Whoever read our output has gone. Exit code 0: `pgctl events | head` is no failure.
+    /// The reader of standard output has closed it. Exit code 0, so that `pgctl events | head` succeeds.
     OutputClosed,
 }
 
-/// What every `--help` says of them.
+/// The description of the exit codes in `--help`.
 pub const EXIT_CODES: &str = "\
 Exit codes:
   0    success
@@ -41,7 +42,7 @@ Exit codes:
   200  wal get: fatal error; PostgreSQL must abort recovery instead of completing it";
 
 impl Failure {
-    /// The cluster refused, without a next step.
+    /// Creates a `Refused` failure without a hint.
     pub fn refused(id: &str, message: impl Into<String>) -> Failure {
         Failure::Refused {
             id: id.to_owned(),
@@ -50,19 +51,20 @@ impl Failure {
         }
     }
 
-    /// Something on this machine went wrong.
+    /// Creates a failure for an error on this machine.
     pub fn local(message: impl Into<String>) -> Failure {
         Failure::refused("local", message)
     }
 
-    /// The command line makes no sense.
+    /// Creates a failure for an invalid command line.
     pub fn usage(message: impl Into<String>) -> Failure {
         Failure::Usage {
             message: message.into(),
         }
     }
 
-    /// What an agent answered. `None` if it is no word of an agent's: the connection broke, or it took too long.
+    /// Converts an error returned by an agent. Returns `None` if the status did not come from an agent, as after a
+    /// broken connection or a timeout.
     pub fn of_agent(status: &Status) -> Option<Failure> {
         let id = status.metadata().get("pgctl-id")?.to_str().ok()?.to_owned();
         let next = status
@@ -81,7 +83,7 @@ impl Failure {
         })
     }
 
-    /// What went wrong, on one line.
+    /// Returns the error message, without the hint.
     pub fn message(&self) -> String {
         match self {
             Failure::Refused { message, .. }
@@ -93,7 +95,6 @@ impl Failure {
         }
     }
 
-    /// The exit code.
     pub fn code(&self) -> u8 {
         match self {
             Failure::OutputClosed => 0,
@@ -106,7 +107,7 @@ impl Failure {
         }
     }
 
-    /// Prints it for a person, and gives the exit code.
+    /// Prints the failure on standard error, and returns the exit code.
     pub fn report(&self) -> ExitCode {
         let next = match self {
             Failure::Refused { message, next, .. } => {

@@ -1,7 +1,7 @@
-//! `pgctl`: the operator's command.
+//! The `pgctl` command-line client.
 //!
-//! Standard output is data and nothing else (a table, or JSON with `-o json`); questions, progress and errors go to
-//! standard error. The exit codes are those of [`failure`].
+//! Standard output carries only data: a table, or JSON with `-o json`. Prompts, progress and errors go to standard
+//! error. [`failure`] defines the exit codes.
 
 mod checks;
 mod cli;

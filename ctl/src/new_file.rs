@@ -1,4 +1,4 @@
-//! Files that people asked for: nothing that is there is written over, and what did not become whole does not stay.
+//! Creates output files safely: an existing file is never overwritten, and an incomplete file is removed.
 
 use crate::failure::Failure;
 use std::fs::{File, OpenOptions};
@@ -7,7 +7,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-/// A file under way. Unless it is finished it is removed again, so that it stands in nobody's way at the next try.
+/// A file that is being written. It is removed on drop unless it is finished, so that it does not block the next
+/// attempt.
 pub struct NewFile {
     file: File,
     path: PathBuf,
@@ -15,10 +16,10 @@ pub struct NewFile {
 }
 
 impl NewFile {
-    /// Makes it, for its owner alone unless `mode` says otherwise.
+    /// Creates the file with the given permissions.
     ///
     /// # Errors
-    /// It is there already, or cannot be made.
+    /// Fails if the file already exists or cannot be created.
     pub fn create(path: &Path, mode: u32) -> Result<NewFile, Failure> {
         let made = OpenOptions::new()
             .write(true)
@@ -39,27 +40,18 @@ impl NewFile {
         }
     }
 
-    /// Adds to it.
-    ///
-    /// # Errors
-    /// As a disk's.
+    /// Appends to the file.
     pub fn write(&mut self, piece: &[u8]) -> std::io::Result<()> {
         self.file.write_all(piece)
     }
 
-    /// For a program that writes into it.
-    ///
-    /// # Errors
-    /// There are too many open files.
+    /// Returns a handle to use as a child process's standard output.
     pub fn output(&self) -> Result<Stdio, Failure> {
         let copy = self.file.try_clone();
         copy.map(Stdio::from).map_err(|error| failed(&self.path, &error))
     }
 
-    /// It is whole, on the disk, and stays.
-    ///
-    /// # Errors
-    /// The disk did not take it.
+    /// Flushes the file to disk and keeps it.
     pub fn finish(mut self) -> Result<(), Failure> {
         self.file.sync_all().map_err(|error| failed(&self.path, &error))?;
         self.finished = true;
@@ -90,13 +82,13 @@ mod tests {
 
     #[test]
     fn a_file_stays_only_when_it_is_whole_and_nothing_is_written_over() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let path = folder.path().join("orders.dump");
         let mut broken = NewFile::create(&path, 0o600).expect("it is new");
-        broken.write(b"half").expect("there is room");
+        broken.write(b"half").expect("the write succeeds");
         drop(broken);
         assert!(!path.exists());
-        let mut whole = NewFile::create(&path, 0o600).expect("nothing is in the way");
+        let mut whole = NewFile::create(&path, 0o600).expect("the incomplete file was removed");
         whole.write(b"whole").expect("there is room");
         whole.finish().expect("it is written");
         assert!(NewFile::create(&path, 0o600).is_err());

@@ -1,4 +1,4 @@
-//! Writing to standard output: a table for people, JSON for programs.
+//! Writes tables, JSON, progress lines and prompts.
 
 use crate::failure::Failure;
 use clap::ValueEnum;
@@ -7,7 +7,7 @@ use serde::Serialize;
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-/// How often a [`Meter`] writes.
+/// The minimum interval between redraws of a [`Meter`].
 const TELL: Duration = Duration::from_millis(250);
 
 /// The form of what a command prints.
@@ -19,7 +19,7 @@ pub enum Format {
     Json,
 }
 
-/// Writes `text` and a line break to standard output, without what a terminal would take for an order.
+/// Writes `text` and a newline to standard output, with terminal control characters escaped.
 pub fn line(text: impl AsRef<str>) -> Result<(), Failure> {
     write(&plain(text.as_ref()))
 }
@@ -46,14 +46,14 @@ pub fn changed(format: Format, changed: bool) -> Result<(), Failure> {
     }
 }
 
-/// Clears the terminal, to write on it anew.
+/// Clears the terminal.
 pub fn clear_screen() -> Result<(), Failure> {
-    // Home, and clear to the end of the screen.
+    // Move the cursor home, and clear to the end of the screen.
     write("\x1b[H\x1b[J")
 }
 
-/// `text` with control characters as `\u001b` and the like: names, reasons and output of devices come from elsewhere. In
-/// JSON they mean the same so.
+/// Escapes control characters as `\u001b` and so on, because names, reasons and device output are untrusted. The
+/// escapes are also valid in JSON strings.
 pub fn plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     for c in text.chars() {
@@ -96,7 +96,7 @@ pub fn table(headings: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> 
     line(in_columns(headings, rows))
 }
 
-/// Rows under their headings.
+/// Formats rows as aligned columns under their headings.
 pub fn in_columns(headings: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table
@@ -105,7 +105,7 @@ pub fn in_columns(headings: &[&str], rows: impl IntoIterator<Item = Vec<String>>
     for row in rows {
         table.add_row(row.iter().map(|cell| limits::one_line(cell)).collect::<Vec<_>>());
     }
-    // The left padding of the first column, and what pads the last one, are noise.
+    // Remove the padding before the first column and after the last.
     let text = table.to_string();
     let lines: Vec<&str> = text
         .lines()
@@ -114,12 +114,12 @@ pub fn in_columns(headings: &[&str], rows: impl IntoIterator<Item = Vec<String>>
     lines.join("\n")
 }
 
-/// A value that may be unknown.
+/// Formats a value, or `-` if it is unknown.
 pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-/// A text that may be empty.
+/// Returns the text, or `-` if it is empty.
 pub fn text_or_dash(text: &str) -> String {
     if text.is_empty() {
         "-".to_owned()
@@ -128,15 +128,15 @@ pub fn text_or_dash(text: &str) -> String {
     }
 }
 
-/// Bytes in the unit that fits them, 1 kB being 1024.
+/// Formats a byte count in a suitable unit, with 1 kB = 1024 bytes.
 pub fn bytes(count: u64) -> String {
     agent_core::units::Size(count).to_string()
 }
 
-/// How far a long command has come: one line on standard error, which only a person sees, and no program.
+/// A progress line on standard error. It is shown only on a terminal.
 pub struct Meter {
     name: String,
-    /// What was said last, and when something was written.
+    /// The latest text, and the time of the last redraw.
     last: Option<(String, Instant)>,
 }
 
@@ -148,7 +148,7 @@ impl Meter {
         }
     }
 
-    /// Says it, unless something was said just now.
+    /// Updates the text. The line is redrawn at most once per `TELL`.
     pub fn tell(&mut self, text: String) {
         let written = match &self.last {
             Some((_, at)) if at.elapsed() < TELL => *at,
@@ -168,7 +168,7 @@ impl Meter {
 }
 
 impl Drop for Meter {
-    /// What comes after it stands below.
+    /// Draws the latest text and ends the line, so that later output starts below it.
     fn drop(&mut self) {
         if let Some((text, _)) = &self.last
             && std::io::stderr().is_terminal()
@@ -186,10 +186,10 @@ pub fn warn_unlogged(operation: &str) {
     eprintln!("warning: any unlogged tables will be empty after {operation}");
 }
 
-/// Asks on standard error whether to go on; only where a person can answer.
+/// Prompts for confirmation on standard error, unless `yes` is set.
 ///
 /// # Errors
-/// The answer is no, or there is nobody to ask.
+/// Fails if the user declines, or if standard input is not a terminal.
 pub fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     if yes {
         return Ok(());

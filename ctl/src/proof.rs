@@ -1,4 +1,4 @@
-//! What this user can show the agents: the cluster's secret, or an access that was granted.
+//! Locates and loads the user's credentials: the cluster secret or an issued credential.
 
 use crate::context;
 use crate::failure::Failure;
@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use trust::{Credentials, Trust, TrustError, Who};
 
-/// Where the secret is where nobody says anything else.
 const USUAL_FILE: &str = "/etc/pgctl/cluster.key";
 
-/// The file that was named, or that the context names, or the usual one; whether somebody named it.
+/// Returns the secret file, and whether it was configured explicitly. The option takes precedence over the context, the
+/// agent's environment variable and the default.
 pub fn file(given: Option<&Path>, cluster: Option<&str>) -> (PathBuf, bool) {
-    // What is wrong with a context is told where the agents are looked for in it.
+    // An invalid context file is reported later, when the endpoints are read from it.
     let of_context = || context::load(cluster).ok()??.secret_file;
     let of_agent = || std::env::var_os("PGCTL_SECURITY__SECRET_FILE").map(PathBuf::from);
     match given.map(Path::to_owned).or_else(of_context).or_else(of_agent) {
@@ -21,10 +21,11 @@ pub fn file(given: Option<&Path>, cluster: Option<&str>) -> (PathBuf, bool) {
     }
 }
 
-/// What the agents are shown. The usual file need not be there, or readable: the cluster may have no secret.
+/// Loads the credentials to present to the agents. The default file may be missing or unreadable, because the cluster
+/// may have no secret.
 ///
 /// # Errors
-/// A file that was named cannot be used, or the usual one is damaged.
+/// Fails if an explicitly configured file is unusable, or if the default file is damaged.
 pub fn trust(given: Option<&Path>, cluster: Option<&str>, plaintext: bool) -> Result<Trust, Failure> {
     let (file, named) = file(given, cluster);
     let missing = |error: &TrustError| match error {
@@ -44,7 +45,8 @@ pub fn trust(given: Option<&Path>, cluster: Option<&str>, plaintext: bool) -> Re
     })
 }
 
-/// Who types, for the agents' log: whoever may read the secret could say anything here.
+/// Returns the user name for the agents' audit log. It is not verified: anyone who can read the secret can claim any
+/// name.
 fn user() -> String {
     let name = |variable| std::env::var(variable).ok().filter(|name| !name.is_empty());
     name("SUDO_USER")

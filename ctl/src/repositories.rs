@@ -1,4 +1,4 @@
-//! Reading repositories without any agent: a restore must work when none is left.
+//! Opens backup repositories directly, because a restore must work when no agent is running.
 
 use crate::failure::Failure;
 use crate::local_node;
@@ -30,7 +30,7 @@ pub struct Which {
     pub incarnation: Option<String>,
 }
 
-/// What of a node's configuration counts here.
+/// The parts of `node.toml` that repository commands need.
 #[derive(Deserialize)]
 struct NodeFile {
     node: Option<NodeSection>,
@@ -56,7 +56,7 @@ struct ClusterSection {
     name: String,
 }
 
-/// A repository and the line in it.
+/// An open repository and the selected incarnation in it.
 pub struct Opened {
     pub repository: Repository,
     pub line: Line,
@@ -64,10 +64,10 @@ pub struct Opened {
 }
 
 impl Opened {
-    /// The backups that can be read, oldest first. Those whose entries are damaged are named, and stop nobody.
+    /// Returns the readable backups, oldest first. Backups with damaged metadata are skipped with a warning.
     ///
     /// # Errors
-    /// The store does not list, or a key is missing.
+    /// Fails if the store cannot be listed or a key is missing.
     pub async fn backups(&self) -> Result<Vec<Catalogue>, Failure> {
         let (found, damaged) = readable_backups(&self.repository, &self.line)
             .await
@@ -86,10 +86,7 @@ impl Which {
             .map_err(|error| local_node::unparsable(&self.config, &error))
     }
 
-    /// The file's `[postgres]` section, or the defaults if there is none.
-    ///
-    /// # Errors
-    /// The file cannot be read.
+    /// Returns the file's `[postgres]` section, or the defaults if there is none.
     pub fn postgres(&self) -> Result<PostgresSection, Failure> {
         let NodeFile {
             node, mut postgres, ..
@@ -100,10 +97,10 @@ impl Which {
         Ok(postgres)
     }
 
-    /// The repository's configuration, and the cluster's name where the file has it.
+    /// Returns the selected or first repository's configuration, and the cluster name if it is known.
     ///
     /// # Errors
-    /// The file cannot be read, or it does not say which repository.
+    /// Fails if the file cannot be read or has no matching repository.
     pub fn read(&self) -> Result<(RepositoryConfig, Option<String>), Failure> {
         let (chosen, cluster) = self.read_each()?;
         let first = chosen.into_iter().next();
@@ -116,10 +113,10 @@ impl Which {
         Ok((first, cluster))
     }
 
-    /// Every repository of the file, or the one that was named.
+    /// Returns all configured repositories, or only the one named by `--repository`, and the cluster name.
     ///
     /// # Errors
-    /// The file cannot be read, or has none of that name.
+    /// Fails if the file cannot be read or has no repository of that name.
     pub fn read_each(&self) -> Result<(Vec<RepositoryConfig>, Option<String>), Failure> {
         let shown = self.config.display();
         let file = self.parse()?;
@@ -144,19 +141,19 @@ impl Which {
         Ok((repositories, cluster))
     }
 
-    /// Opens it.
+    /// Opens the selected repository.
     ///
     /// # Errors
-    /// It cannot be read, or it is not clear whose backups are meant.
+    /// Fails if it cannot be read, or if the cluster or incarnation is ambiguous.
     pub async fn open(&self) -> Result<Opened, Failure> {
         let (config, cluster) = self.read()?;
         self.open_one(config, cluster).await
     }
 
-    /// Opens every repository of the file, or the one that was named.
+    /// Opens all configured repositories, or only the one named by `--repository`.
     ///
     /// # Errors
-    /// As [`Which::open`], of the first one that cannot be opened.
+    /// Fails like [`Which::open`] for the first repository that cannot be opened.
     pub async fn open_each(&self) -> Result<Vec<Opened>, Failure> {
         let (configs, cluster) = self.read_each()?;
         let mut opened = Vec::new();
@@ -182,7 +179,7 @@ impl Which {
             ))
         })?;
         let lines = repository.lines(&cluster).await.map_err(refused)?;
-        // After a major upgrade, the name has an incarnation for each version. This node's own is meant.
+        // After a major upgrade, the cluster has one incarnation per version. Default to this node's.
         let own = self.postgres()?.system_id().map(|id| id.to_string());
         let own = own.filter(|id| lines.iter().any(|line| line.incarnation() == id));
         if let (None, Some(own)) = (&self.incarnation, &own) {
@@ -218,7 +215,8 @@ impl Which {
     }
 }
 
-/// Between the cutover and the finish of an upgrade, the node's own data directory is still the old version's.
+/// Warns if a newer incarnation exists. Between the cutover and the finish of an upgrade, the node's data directory is
+/// still the old version's.
 fn warn_about_newer(own: &str, lines: &[Line]) {
     // A system identifier begins with the time of its creation.
     let age = |id: &str| id.parse::<u64>().ok();
@@ -234,7 +232,7 @@ fn warn_about_newer(own: &str, lines: &[Line]) {
     }
 }
 
-/// An error of the repository's, for a person.
+/// Converts a repository error into a command failure.
 pub fn refused(error: repository::Error) -> Failure {
     Failure::refused("repository", error.to_string())
 }

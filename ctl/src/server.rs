@@ -91,7 +91,7 @@ pub fn is_true(rows: Rows) -> bool {
     rows.into_iter().flatten().next().flatten().as_deref() == Some("t")
 }
 
-/// The server's words, or the operating system's.
+/// Returns the server's error message, or else the underlying I/O error.
 pub fn cause(error: &tokio_postgres::Error) -> String {
     match error.as_db_error() {
         Some(said) => said.message().to_owned(),

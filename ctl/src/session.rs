@@ -1,7 +1,7 @@
-//! Talking to the cluster: any of its agents will do, so they are tried in turn.
+//! Sends requests to the cluster. Any agent can handle a request, so the agents are tried in turn.
 //!
-//! Every request that changes something carries an id of its own, made once. So a request whose answer did not come can
-//! be sent again, to another agent, without being carried out twice.
+//! Every request that changes state carries a unique ID. If its response is lost, it can be resent to another agent
+//! without being executed twice.
 
 use crate::failure::Failure;
 use proto::control::control_client::ControlClient;
@@ -12,19 +12,18 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status, Streaming};
 use trust::{Connector, Trust};
 
-/// A client of one agent.
+/// A client for one agent's control service.
 pub type Client = ControlClient<Channel>;
 
 /// Released agents stored text of any size, which must remain readable.
 const RESPONSE_BYTES: usize = 256 << 20;
 
-/// How long a connection may take to come about.
 const CONNECT: Duration = Duration::from_millis(1_500);
 
-/// Silence longer than this is explained on standard error.
+/// How long to wait for an agent before printing a notice on standard error.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// How long the end of a switchover or failover is looked for after its stream broke.
+/// How long to keep reconnecting after the progress stream of a switchover or failover breaks.
 const REJOIN: Duration = Duration::from_secs(60);
 
 /// For requests whose duration grows with the database. The agent reports a stall, and keepalives detect a lost agent.
@@ -33,14 +32,14 @@ pub const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
 /// The interval between keepalives during a request, and the timeout of each.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
-/// Whether a request changes anything: it decides what a lost answer means.
+/// Whether a request changes state. For a write, a lost response means that the outcome is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
     Read,
     Write,
 }
 
-/// The agents that may be asked.
+/// The agents to contact, with the timeout and credentials to use.
 #[derive(Clone)]
 pub struct Session {
     endpoints: Vec<String>,
@@ -49,7 +48,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// A session with the agents at `endpoints`; each answer may take as long as `timeout`.
+    /// Creates a session with the agents at `endpoints`. `timeout` applies to each response.
     pub fn new(endpoints: Vec<String>, timeout: Duration, trust: Trust) -> Session {
         Session {
             endpoints,
@@ -58,23 +57,23 @@ impl Session {
         }
     }
 
-    /// One with the agent at `endpoint` alone.
+    /// Returns a session with the same credentials that contacts only `endpoint`.
     pub fn only_with(&self, endpoint: String, timeout: Duration) -> Session {
         Session::new(vec![endpoint], timeout, self.trust.clone())
     }
 
-    /// The same, with at least so much time for each answer.
+    /// Raises the response timeout to at least `timeout`.
     pub fn at_least(mut self, timeout: Duration) -> Session {
         self.timeout = self.timeout.max(timeout);
         self
     }
 
-    /// A new request id.
+    /// Generates a unique request ID.
     pub fn request_id() -> String {
         uuid::Uuid::new_v4().to_string()
     }
 
-    /// What is known of the cluster.
+    /// Fetches the cluster's status.
     pub async fn cluster(&self) -> Result<Cluster, Failure> {
         self.call(Intent::Read, async |mut client| {
             client.get_cluster(GetClusterRequest {}).await
@@ -82,7 +81,7 @@ impl Session {
         .await
     }
 
-    /// At the end of an operation that the agents carried out: waits briefly until every agent reports its result.
+    /// Waits briefly until every agent reports the result of a finished operation.
     pub async fn wait_until_visible(&self) {
         let (begun, mut target) = (Instant::now(), None);
         while let Ok(cluster) = self.cluster().await {
@@ -96,7 +95,7 @@ impl Session {
         }
     }
 
-    /// Asks one agent after the other until one answers.
+    /// Calls the control service, trying each agent in turn until one responds.
     pub async fn call<T>(
         &self,
         intent: Intent,
@@ -108,7 +107,7 @@ impl Session {
         .await
     }
 
-    /// The same for other services than the first: over the bare connection.
+    /// Like `call`, but passes the raw channel, for other gRPC services.
     pub async fn call_over<T>(
         &self,
         intent: Intent,
@@ -133,7 +132,8 @@ impl Session {
         Err(tried.failure(intent))
     }
 
-    /// Opens a stream that is told to its end by whichever agent is left; `tell` gets each message.
+    /// Opens a progress stream and follows it to its outcome, switching to another agent if the stream breaks. `tell`
+    /// receives each message.
     pub async fn follow(
         &self,
         open: impl AsyncFn(Client) -> Result<Response<Streaming<Progress>>, Status>,
@@ -150,7 +150,7 @@ impl Session {
                 };
                 tried.note(endpoint, missed)?;
             }
-            // Where it was never begun there is nothing to find out by trying for longer.
+            // If the request never reached an agent, there is no outcome to wait for.
             if (!opened && !tried.sent) || began.elapsed() > REJOIN {
                 return Err(tried.failure(Intent::Write));
             }
@@ -211,7 +211,7 @@ impl Session {
     }
 }
 
-/// Says on standard error whom is waited for, once that takes long.
+/// Awaits `work`, and prints a notice on standard error if the agent is slow.
 async fn noticed<T>(endpoint: &str, work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
     match tokio::time::timeout(PATIENCE, &mut work).await {
@@ -223,19 +223,19 @@ async fn noticed<T>(endpoint: &str, work: impl Future<Output = T>) -> T {
     }
 }
 
-/// Why one agent gave no final answer.
+/// The reason why an attempt with one agent failed.
 enum Missed {
-    /// The request never reached it.
+    /// The request never reached the agent.
     NotSent(String),
-    /// It may have got the request.
+    /// The agent may have received the request.
     Lost(String),
-    /// It answered.
+    /// The agent responded with an error.
     Told(Failure, tonic::Code),
 }
 
 impl Missed {
     fn of(status: Status) -> Missed {
-        // Whoever is not let in has asked for nothing.
+        // A client that fails authentication has not submitted its request.
         if let Some(why) = trust::refused(&status) {
             return Missed::NotSent(why.to_owned());
         }
@@ -245,7 +245,7 @@ impl Missed {
                 "request is not supported: the endpoint is not a pgctl-agent, or runs a different version"
                     .to_owned(),
             ),
-            // A broken connection has a source; what an agent says has none.
+            // A transport error has a source, whereas a status sent by an agent has none.
             None if std::error::Error::source(&status).is_none()
                 && status.code() == tonic::Code::Unavailable =>
             {
@@ -257,6 +257,7 @@ impl Missed {
     }
 }
 
+/// The failed attempts of one request.
 #[derive(Default)]
 struct Tried {
     lines: Vec<String>,
@@ -265,7 +266,7 @@ struct Tried {
 }
 
 impl Tried {
-    /// Notes why `endpoint` gave no answer; fails where its word is final.
+    /// Records a failed attempt. Returns an error if the agent's rejection is final.
     fn note(&mut self, endpoint: &str, missed: Missed) -> Result<(), Failure> {
         match missed {
             Missed::NotSent(text) => self.lines.push(format!("{endpoint}: {text}")),
@@ -273,7 +274,7 @@ impl Tried {
                 self.sent = true;
                 self.lines.push(format!("{endpoint}: {text}"));
             }
-            // Another agent may be better placed: it reaches the Raft leader, or belongs to the majority.
+            // Another agent may succeed, if it can reach the Raft leader or belongs to the majority.
             Missed::Told(failure, tonic::Code::Unavailable) => self.told = Some(failure),
             Missed::Told(failure, _) => return Err(failure),
         }
@@ -291,7 +292,7 @@ impl Tried {
     }
 }
 
-/// The innermost cause of an error: the one that a person can do something about.
+/// Returns the innermost cause of an error, which is the most actionable one.
 fn cause(error: &(dyn std::error::Error + 'static)) -> String {
     if let Some(why) = trust::refused(error) {
         return why.to_owned();

@@ -1,17 +1,17 @@
-//! Wall-clock times for people: `2026-11-20 18:04:05 UTC`.
+//! Parses time options, and formats wall-clock times such as `2026-11-20 18:04:05 UTC`.
 
 use crate::failure::Failure;
 use agent_core::units::{self, Span, Unit};
 use std::time::Duration;
 
-/// The wall clock, for names and tables.
+/// Returns the wall-clock time in milliseconds since the Unix epoch, for names and display.
 #[expect(clippy::disallowed_methods, reason = "for people and names only")]
 pub fn now_ms() -> i64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     i64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(i64::MAX)
 }
 
-/// A moment to come that an option names, ms since 1970.
+/// Parses an option that must be a future time, into milliseconds since the Unix epoch.
 pub fn to_come(option: &str, text: Option<&str>) -> Result<Option<i64>, Failure> {
     let Some(text) = text else { return Ok(None) };
     let at = repository::parse_time(text).ok_or_else(|| {
@@ -51,7 +51,7 @@ pub struct Ends {
 }
 
 impl Ends {
-    /// Milliseconds since 1970; 0: it does not.
+    /// Returns the end time in milliseconds since the Unix epoch, or 0 if there is none.
     pub fn unix_ms(&self) -> Result<u64, Failure> {
         let after = self
             .lasts
@@ -61,14 +61,14 @@ impl Ends {
     }
 }
 
-/// Milliseconds since 1970 as a date and time in UTC.
+/// Formats milliseconds since the Unix epoch as a date and time in UTC.
 pub fn utc(unix_ms: u64) -> String {
     units::utc((unix_ms / 1_000).cast_signed())
         .strftime("%Y-%m-%d %H:%M:%S UTC")
         .to_string()
 }
 
-/// A span in the unit that fits it: `35 ms`, `2.1 s`, `7 min`, `3 h`, `12 d`.
+/// Formats a duration in a suitable unit: `35 ms`, `2.1 s`, `7 min`, `3 h`, `12 d`.
 pub fn span(ms: u64) -> String {
     Span(Duration::from_millis(ms)).to_string()
 }

@@ -1,4 +1,4 @@
-//! pgctl's wire formats: `peer` between agents, `control` between `pgctl` and an agent.
+//! The gRPC protocols between agents, and between `pgctl` and an agent.
 
 mod codec;
 mod enums;
@@ -13,17 +13,17 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 /// For display only. Agents exchange and store the plain package version.
 pub const VERSION: &str = env!("BUILD_VERSION");
 
-/// What agents say to each other: Raft, lease hand-over, observations, joining.
+/// Between agents: Raft, lease handover, observations and joining.
 pub mod peer {
     tonic::include_proto!("pgctl.peer.v1");
 }
 
-/// What `pgctl` asks of an agent.
+/// Requests from `pgctl` to an agent.
 pub mod control {
     tonic::include_proto!("pgctl.control.v1");
 }
 
-/// What agents say to each other about servers and leases.
+/// Between agents: supervision of servers and leases.
 pub mod supervision {
     tonic::include_proto!("pgctl.supervision.v1");
 }
@@ -33,12 +33,12 @@ pub mod archive {
     tonic::include_proto!("pgctl.archive.v1");
 }
 
-/// Schema changes that are carried out step by step.
+/// Schema change rollouts.
 pub mod rollout {
     tonic::include_proto!("pgctl.rollout.v1");
 }
 
-/// Long operations of every kind.
+/// Procedures: long-running operations of every kind.
 pub mod procedure {
     tonic::include_proto!("pgctl.procedure.v1");
 }

@@ -1,4 +1,4 @@
-//! Who has access, and what was done with it.
+//! Handlers for credentials, joining nodes and the audit log.
 
 use super::refusal::refuse;
 use super::visits::Visits;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tonic::{Code, Status};
 use trust::Role;
 
-/// So many requests are shown where nobody says how many.
+/// The number of audit records returned if the request sets no limit.
 const SHOWN: usize = 100;
 const MOST: usize = 10_000;
 
@@ -65,7 +65,7 @@ pub fn change(asked: &wire::ChangeAccessRequest, has_secret: bool) -> Result<Acc
     }
 }
 
-/// By what the cluster's servers are known.
+/// Returns the CA certificates that issue the certificates of the cluster's servers.
 pub fn authorities(visits: &Visits) -> Result<wire::ServerAuthorities, Status> {
     let no_secret = |found: String| {
         refuse(
@@ -83,7 +83,7 @@ pub fn authorities(visits: &Visits) -> Result<wire::ServerAuthorities, Status> {
     Ok(wire::ServerAuthorities { certificates })
 }
 
-/// The cluster's secret, for a node that was invited. `first` is asked whether this is the first time.
+/// Returns the cluster secret to an invited node. An invitation for a named node is single-use, which `first` enforces.
 pub async fn join<F: Future<Output = Result<(), Status>>>(
     visits: &Visits,
     visitor: Option<&Visitor>,
@@ -114,7 +114,7 @@ pub async fn join<F: Future<Output = Result<(), Status>>>(
     Ok(wire::Secret { secret })
 }
 
-/// Whether this agent reaches a node that is about to join.
+/// Checks whether this agent can reach a node that is about to join.
 pub async fn reachability(asked: wire::CheckReachabilityRequest) -> Result<wire::Reachability, Status> {
     if asked.tcp.len() > 4 {
         return Err(refuse(
@@ -131,7 +131,7 @@ pub async fn reachability(asked: wire::CheckReachabilityRequest) -> Result<wire:
     Ok(wire::Reachability { failures })
 }
 
-/// What this agent has written down.
+/// Returns the records of this agent's audit log.
 pub async fn audit(visits: &Arc<Visits>, asked: wire::GetAuditRequest) -> Result<wire::Audit, Status> {
     let most = match usize::try_from(asked.most).unwrap_or(MOST) {
         0 => SHOWN,

@@ -1,4 +1,4 @@
-//! What is checked of a request before anything is done, so that a refusal comes at once and says what to do.
+//! Validates requests before any change is made, so that errors are immediate and include a hint.
 
 use super::refusal;
 use agent_core::cluster::{
@@ -18,7 +18,7 @@ use tonic::Status;
 const TARGET_GRACE: Duration = Duration::from_secs(6);
 const TARGET_POLL: Duration = Duration::from_millis(50);
 
-/// The member called `name`.
+/// Looks up the member called `name`.
 pub(super) fn member(state: &ClusterState, name: &str) -> Result<NodeId, Status> {
     if let Some((node, _)) = state.member_named(name) {
         return Ok(node);
@@ -35,9 +35,9 @@ pub(super) fn member(state: &ClusterState, name: &str) -> Result<NodeId, Status>
     ))
 }
 
-/// The target that was named, or the best one.
+/// Returns the named switchover target, or the best one if `to` is empty.
 ///
-/// Agents restart standbys on their own, for example to copy a logical replication slot. A caller cannot foresee that,
+/// Agents restart standbys automatically, for example to copy a logical replication slot. A caller cannot foresee that,
 /// so a target that is not ready gets [`TARGET_GRACE`], unless the primary changes meanwhile.
 pub(super) async fn switchover_target(
     consensus: &dyn Consensus,
@@ -89,10 +89,11 @@ fn ready_target(
     Ok(node)
 }
 
-/// How the request was answered when it came before: `None` if it is new.
+/// Returns the recorded result of a repeated request, or `None` if the request is new.
 ///
 /// # Errors
-/// It was refused then, and is so again.
+///
+/// Returns the original error if the request was rejected.
 pub(super) fn earlier(state: &ClusterState, request: &RequestId) -> Result<Option<Applied>, Status> {
     match state.requests.iter().find(|(seen, _)| seen == request) {
         None => Ok(None),
@@ -101,7 +102,7 @@ pub(super) fn earlier(state: &ClusterState, request: &RequestId) -> Result<Optio
     }
 }
 
-/// Whether a node of that name and address can be added; the address in its usual form.
+/// Validates the name and address of a new member. Returns the normalized address.
 pub(super) fn new_member(state: &ClusterState, name: &str, peer: &str) -> Result<String, Status> {
     let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '_' | '-');
     if !(1..=40).contains(&name.len()) || !name.chars().all(allowed) {
@@ -172,7 +173,8 @@ pub(super) fn leaving_member(
             "Run \"pgctl explain\", and retry when the cluster has a primary.",
         ));
     }
-    // Commits may wait for one that is gone for good; one that lives is let go first.
+    // A permanently lost node may be removed while commits wait for it. A responding node must leave the synchronous
+    // set first.
     let must_leave = |rule: &SyncRule| rule.members.contains(&node) && (responds || !rule.names_data());
     if state.sync.iter().any(must_leave) {
         let message = format!("cannot remove node \"{name}\": it is in the synchronous set");
@@ -193,7 +195,7 @@ pub(super) fn lease_is_held(state: &ClusterState, overview: &dyn Overview) -> bo
     held.is_some_and(|held| held.epoch == state.epoch && !held.left.is_zero())
 }
 
-/// Whether a failover with that risk may be ordered.
+/// Rejects a manual failover if the target is ineligible, or if it risks data loss that was not accepted.
 pub(super) fn allow_failover(
     state: &ClusterState,
     risk: &FailoverRisk,

@@ -177,7 +177,7 @@ async fn admit(
 
 impl Call {
     async fn finish(self, response: http::Response<Body>) -> http::Response<Body> {
-        // A refusal is in the headers. The cluster's events report the result of a streamed operation.
+        // A rejection is reported in the headers. The cluster's events report the result of a streamed operation.
         let refused = Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok);
         let changes = self.record.is_some();
         if let Some(mut record) = self.record {
@@ -218,7 +218,8 @@ fn refusal(visitor: &Visitor, needed: Role, method: &str) -> Status {
     )
 }
 
-/// Each role may do what those before it may, but for one thing: nobody else is given the secret.
+/// Returns whether `role` satisfies `needed`. Roles are ordered, except that only a joiner may fetch the cluster
+/// secret.
 fn may(role: Role, needed: Role) -> bool {
     match needed {
         Role::Joiner => role == Role::Joiner,
@@ -230,7 +231,7 @@ fn service_and_method(path: &str) -> (&str, &str) {
     path.trim_start_matches('/').rsplit_once('/').unwrap_or_default()
 }
 
-/// The role that a call needs, and the call's own name. What is not listed is for agents alone.
+/// Returns the role that an RPC requires, and its method name. RPCs that are not listed are restricted to agents.
 fn needed(path: &str) -> (Role, String) {
     let (service, method) = service_and_method(path);
     let role = match (service, method) {
@@ -279,7 +280,7 @@ fn needed(path: &str) -> (Role, String) {
 mod tests {
     use super::*;
 
-    /// The calls of a service, as its definition lists them.
+    /// Returns the RPC paths in a `.proto` service definition.
     fn calls(definition: &str) -> Vec<String> {
         let after = |line: &str, word: &str| line.trim().strip_prefix(word).map(str::to_owned);
         let package = definition

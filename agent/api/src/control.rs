@@ -1,8 +1,8 @@
-//! `pgctl`'s gRPC service.
+//! The gRPC control service that `pgctl` calls.
 //!
-//! Reads are answered from what this node has applied and heard. Writes go through [`Consensus::propose`], which finds
-//! the Raft leader wherever it is; each carries the client's request id, so that one that is sent again, to this agent
-//! or to another, is carried out once.
+//! Reads are served from this node's applied state and the reports it has received. Writes go through
+//! [`Consensus::propose`], which forwards them to the Raft leader. Each write includes the client's request ID, so a
+//! retry on any agent is executed only once.
 
 pub use super::control_service::ControlService;
 
@@ -251,12 +251,12 @@ impl Control for ControlService {
             request,
             settings: Box::new(changed.clone()),
             at: now(),
-            // Older agents would drop it, and an entry has to be the same on every node.
+            // Older agents would drop this field, and a log entry must be identical on every node.
             by: by.filter(|_| state.level >= UPGRADE_LEVEL).unwrap_or_default(),
         })
         .await?;
         self.wait_until_visible().await;
-        // This node may not have applied it yet.
+        // This node may not have applied the change yet.
         changed.version += 1;
         let shown = settings::shown(&state, &changed);
         let told = Told::settings(&settings::shown(&state, &state.settings), &shown);
@@ -428,7 +428,7 @@ impl Control for ControlService {
         let visitor = request.extensions().get::<Visitor>().cloned();
         let first = async |name, invited| {
             let change = AccessChange::Joined { invited };
-            // One that is sent again is another one: the secret is given once.
+            // Use a fresh request ID, so that a retry is not deduplicated: the secret is released only once.
             let request = RequestId(format!("join-{:x}", rand::random::<u128>()));
             let at = now();
             let join = Command::ChangeAccess {

@@ -1,4 +1,4 @@
-//! What the calls of `pgctl`'s gRPC service have in common: the ports behind it, and how a change is made.
+//! The control service's dependencies, and helpers for proposing changes.
 
 use super::refusal;
 use super::visits::{Told, Visits};
@@ -16,7 +16,7 @@ use tonic::{Response, Status};
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(10);
 const ANNOUNCE_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Answers `pgctl`, on any node.
+/// Serves `pgctl` requests on any node.
 pub struct ControlService {
     pub(super) consensus: Arc<dyn Consensus>,
     pub(super) overview: Arc<dyn Overview>,
@@ -26,7 +26,6 @@ pub struct ControlService {
 }
 
 impl ControlService {
-    /// A service that reads from and writes to these.
     #[must_use]
     pub fn new(
         consensus: Arc<dyn Consensus>,
@@ -44,7 +43,7 @@ impl ControlService {
         }
     }
 
-    /// The service as tonic's router takes it.
+    /// Wraps the service for tonic's router.
     #[must_use]
     pub fn into_server(self) -> ControlServer<ControlService> {
         ControlServer::new(self)
@@ -85,7 +84,7 @@ impl ControlService {
         }
     }
 
-    /// The end of a pause; 0 where it has none.
+    /// Converts the end time of a pause or of maintenance. Zero means no end time.
     pub(super) fn ends_at(&self, unix_ms: u64) -> Result<Option<WallTime>, Status> {
         if unix_ms > 0 {
             understood(&self.consensus.state(), "pauses with an end time")?;
@@ -103,7 +102,7 @@ impl ControlService {
     }
 }
 
-/// Whether every agent of the cluster knows what came with the second feature level.
+/// Rejects the use of feature `what` unless the cluster has reached `UPGRADE_LEVEL`.
 pub(super) fn understood(state: &ClusterState, what: &str) -> Result<(), Status> {
     if state.level >= UPGRADE_LEVEL {
         return Ok(());

@@ -1,4 +1,5 @@
-//! A gRPC service that is not there yet: until the node belongs to a cluster, only `Peer` has something to answer.
+//! A placeholder for a gRPC service that is not available yet. Until the node belongs to a cluster, only `Peer` can
+//! serve requests.
 
 use futures::future::BoxFuture;
 use std::convert::Infallible;
@@ -10,7 +11,7 @@ use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
 
-/// Answers `UNAVAILABLE` until the service it stands for is there.
+/// Responds with `UNAVAILABLE` until the real service is installed.
 pub struct Late<S> {
     service: Arc<OnceLock<S>>,
     waiting_for: watch::Receiver<Vec<String>>,
@@ -35,7 +36,7 @@ impl<S> Late<S> {
         }
     }
 
-    /// From now on `service` answers. A second one is ignored.
+    /// Forwards all further requests to `service`. Later calls are ignored.
     pub fn open(&self, service: S) {
         let _ = self.service.set(service);
     }

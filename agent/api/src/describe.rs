@@ -1,4 +1,4 @@
-//! The cluster as `pgctl` shows it: the replicated state with what was last heard of each node.
+//! Builds the cluster status for `pgctl` from the replicated state and each node's last report.
 
 use super::feature_level::feature_level;
 use super::{milliseconds, restarts, site};
@@ -19,10 +19,10 @@ use agent_ports::{Consensus, Overview};
 use proto::control as wire;
 use std::time::Duration;
 
-/// A report older than this counts as silence.
+/// A node is shown as silent if its report is older than this.
 const SILENT_AFTER: Duration = Duration::from_secs(10);
 
-/// What is known of the cluster here, now.
+/// Returns the cluster status according to this agent.
 pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wire::Cluster {
     let state = consensus.state();
     let view = overview.view();
@@ -267,7 +267,7 @@ fn disk(disk: &Disk) -> wire::Disk {
     }
 }
 
-/// What the node's own decision found by its probes.
+/// Returns the health problems that the node derived from its probes.
 fn ailments(report: &NodeReport) -> Vec<String> {
     let ails = |reason: &&Reason| AILMENTS.contains(&reason.id.as_str()) && !reason.open;
     report
@@ -357,7 +357,7 @@ fn watchdog(report: &WatchdogReport) -> wire::WatchdogState {
     }
 }
 
-/// One gate of a decision.
+/// Converts one check of a decision to protobuf.
 pub(super) fn gate(reason: Reason) -> wire::Gate {
     wire::Gate {
         id: reason.id,
@@ -367,7 +367,7 @@ pub(super) fn gate(reason: Reason) -> wire::Gate {
     }
 }
 
-/// What a failover would lose.
+/// Converts a failover risk assessment to protobuf.
 pub(super) fn risk(state: &ClusterState, risk: &FailoverRisk) -> wire::FailoverRisk {
     let lsn = |position: Option<Position>| position.map(|position| position.lsn.to_string());
     wire::FailoverRisk {

@@ -1,4 +1,4 @@
-//! What an operator reads when something does not happen: every gate with what was found, and what has happened.
+//! Implements `pgctl explain` and `pgctl events`.
 
 use super::describe;
 use agent_core::cluster::ClusterState;
@@ -11,7 +11,7 @@ use tonic::Status;
 
 pub(super) type EventStream = ReceiverStream<Result<wire::Event, Status>>;
 
-/// Every gate of the cluster and of its nodes, as last heard.
+/// Returns the coordinator's checks and each node's most recently reported checks.
 pub(super) async fn explanation(consensus: &dyn Consensus, overview: &dyn Overview) -> wire::Explanation {
     let (cluster, unreachable) = match overview.explain().await {
         Ok(gates) => (gates, String::new()),
@@ -41,7 +41,7 @@ pub(super) async fn explanation(consensus: &dyn Consensus, overview: &dyn Overvi
     }
 }
 
-/// The events from number `from` on; with `follow`, those to come as well.
+/// Streams events starting at number `from`. With `follow`, the stream stays open for new events.
 pub(super) fn events(mut states: watch::Receiver<Arc<ClusterState>>, from: u64, follow: bool) -> EventStream {
     let (tell, told) = mpsc::channel(64);
     tokio::spawn(async move {

@@ -1,4 +1,4 @@
-//! Which feature level the cluster uses, and which members keep it from using the newest.
+//! Reports the cluster's feature level, and the members that prevent an increase.
 
 use agent_core::cluster::{ClusterState, FEATURE_LEVEL};
 use agent_core::decide::cluster::FRESH;
@@ -8,7 +8,7 @@ use agent_ports::Consensus;
 use proto::control::{FeatureLevel, HeldBack};
 use std::time::Duration;
 
-/// By the reports that this node has. `age` says how old a node's is.
+/// Computes the status from this node's reports. `age` returns the age of a node's report.
 pub(super) fn feature_level(
     state: &ClusterState,
     view: &ClusterView,
@@ -21,7 +21,7 @@ pub(super) fn feature_level(
     };
     let newest = state.members.keys().filter_map(|node| told(*node));
     let newest = newest.fold(FEATURE_LEVEL.max(state.level), u64::max);
-    // Others are heard of through the Raft leader, and an agent of level 0 leaves out what it does not know.
+    // Reports of other nodes are relayed by the Raft leader, and a level 0 agent drops fields that it does not know.
     let (me, leader) = (consensus.node_id(), consensus.raft_leader());
     let lossy = leader.filter(|leader| *leader != me && told(*leader) == Some(0));
     let why = |node: NodeId| match (told(node), lossy) {

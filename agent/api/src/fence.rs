@@ -1,4 +1,4 @@
-//! Fences by hand, and fence devices tried out.
+//! Handlers for manual fencing and fence device tests.
 
 use super::admit::member;
 use super::{milliseconds, refusal};
@@ -10,12 +10,12 @@ use proto::control as wire;
 use std::time::Duration;
 use tonic::Status;
 
-/// A node that has reported within this time is on.
+/// A node that has reported within this time is considered powered on.
 const ALIVE: Duration = Duration::from_secs(5);
-/// The longest reason that is kept, characters.
+/// The maximum length of a stored reason, in characters.
 const REASON_MAX: usize = 200;
 
-/// The node to be fenced, unless it is the primary and that was not said.
+/// Resolves the node to fence. Rejects the primary unless `even_primary` is set.
 pub(super) fn target(
     state: &ClusterState,
     name: &str,
@@ -33,7 +33,7 @@ pub(super) fn target(
     Ok(node)
 }
 
-/// Why a node is fenced, as it is kept.
+/// Normalizes a fence reason for storage: a single line of limited length.
 pub(super) fn reason(given: &str) -> String {
     let line: String = given.split_whitespace().collect::<Vec<_>>().join(" ");
     if line.is_empty() {
@@ -43,7 +43,7 @@ pub(super) fn reason(given: &str) -> String {
     }
 }
 
-/// An operator's word that the holder's machine is off.
+/// Builds a STONITH proof from an operator's confirmation that the lease holder's machine is off.
 pub(super) fn confirmed(
     state: &ClusterState,
     overview: &dyn Overview,
@@ -80,7 +80,8 @@ pub(super) fn confirmed(
     })
 }
 
-/// Asks every other agent's devices for a node; with `off`, the first that reached its device then turns it off.
+/// Has every other agent query its fence devices for `node`. With `off`, one agent that reached its device then powers
+/// the node off.
 pub(super) async fn test(
     state: &ClusterState,
     devices: &dyn FenceDevices,
@@ -92,7 +93,7 @@ pub(super) async fn test(
     let able = |by: &DeviceTest| by.error.is_empty();
     let mut turned_off = None;
     if off {
-        // It would be the coordinator's task if it came to it.
+        // Prefer the Raft leader, whose coordinator would operate the device in a real failover.
         let leader = results.iter().find(|by| able(by) && Some(by.by) == raft_leader);
         if let Some(by) = leader.or_else(|| results.iter().find(|by| able(by))) {
             turned_off = Some(result(state, &devices.turn_off(node, by.by).await));

@@ -1,8 +1,8 @@
-//! The HTTP port: health checks, status, metrics.
+//! The HTTP server for health checks, status and metrics.
 //!
-//! It has an operating system's thread and a runtime of its own and answers from memory, so that neither a busy agent
-//! nor a hung server delays it. Its work per request is a pure function of the newest [`HealthSnapshot`]
-//! ([`agent_core::health`]); nothing here waits for anything but the client.
+//! The server has its own OS thread and runtime and responds from memory, so that neither a busy agent nor a hung
+//! PostgreSQL server delays it. Each response is a pure function of the latest [`HealthSnapshot`]
+//! ([`agent_core::health`]). Nothing here waits for anything but the client.
 
 use agent_core::health::{HealthAnswer, HealthSnapshot, Instants, respond};
 use bytes::Bytes;
@@ -27,16 +27,16 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
 use trust::{Door, Visit};
 
-/// Reads the clocks that an answer depends on.
+/// Reads the clocks that a response depends on.
 pub type Clock = Arc<dyn Fn() -> Instants + Send + Sync>;
 
-/// How much strangers can take.
+/// Resource limits for unauthenticated clients.
 #[derive(Debug, Clone, Copy)]
 pub struct HttpLimits {
-    /// The most connections at once. When one more comes, the one that was opened first gives way: a crowd of silent
-    /// clients never keeps a health check out.
+    /// The maximum number of concurrent connections. A further connection evicts the oldest, so idle clients cannot
+    /// block a health check.
     pub connections: usize,
-    /// How long a connection may take for the head of its next request.
+    /// The timeout for receiving the headers of a connection's next request.
     pub idle: Duration,
 }
 
@@ -49,7 +49,7 @@ impl Default for HttpLimits {
     }
 }
 
-/// The longest head of a request, bytes.
+/// The maximum size of the request line and headers, in bytes.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 
 const METHODS: HeaderValue = HeaderValue::from_static("GET, HEAD, OPTIONS");
@@ -62,10 +62,11 @@ pub struct HttpServer {
 }
 
 impl HttpServer {
-    /// Answers on `listener` from the newest of `snapshots`, at the time that `clock` tells; with a `door` also those who speak TLS.
+    /// Starts serving on `listener` from the latest value of `snapshots`. If `door` is set, the port also accepts TLS.
     ///
     /// # Errors
-    /// The thread or its runtime cannot be had.
+    ///
+    /// Fails if the thread or its runtime cannot be created.
     pub fn start(
         listener: TcpListener,
         door: Option<Arc<Door>>,
@@ -99,7 +100,7 @@ impl HttpServer {
         })
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
@@ -110,7 +111,7 @@ impl Drop for HttpServer {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
-            // A panic of that thread was reported where it happened.
+            // A panic in that thread has already been reported.
             let _ = thread.join();
         }
     }
@@ -133,12 +134,12 @@ async fn accept(
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::warn!(%error, "could not accept HTTP connection");
-                // Out of file descriptors, most likely: the listener would report it again and again without a pause.
+                // The process is probably out of file descriptors. Pause to avoid a busy loop.
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             }
         };
-        // Answers are small, and a load balancer waits for each.
+        // Responses are small, and a load balancer waits for each one.
         let _ = stream.set_nodelay(true);
         make_room(&mut open, limits.connections);
         let answers = Arc::clone(&answers);
@@ -179,12 +180,12 @@ where
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(idle)
-        // Simple clients send their request, close their side, and then read.
+        // Simple clients shut down their write side before they read the response.
         .half_close(true)
         .max_buf_size(HEAD_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = connection.await {
-        // Port scanners and clients that go away are not worth more.
+        // Port scanners and disconnecting clients do not warrant a higher log level.
         tracing::trace!(%error, "HTTP connection closed unexpectedly");
     }
 }
@@ -201,7 +202,7 @@ impl Answers {
         self.requests.fetch_add(1, Ordering::Relaxed);
         let mut answer = if [Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method()) {
             let snapshot = Arc::clone(&self.snapshots.borrow());
-            // Read after the snapshot was taken: the answer is never younger than the clock says.
+            // Read the clock after taking the snapshot, so that the snapshot is never newer than the reading.
             respond(
                 request.uri().path(),
                 request.uri().query().unwrap_or_default(),

@@ -1,4 +1,4 @@
-//! The HTTP port under clients that mean no good or know no better.
+//! Tests the HTTP server with malformed requests and misbehaving clients.
 
 use super::http::HttpLimits;
 use super::http_tests::{DEADLINE, Rig, rig, serving};
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Requests that this node's snapshot answers with no, in the forms that clients give them.
+/// Requests that must fail on a node that is not the primary, in the forms that real clients send.
 const REFUSED: &[&str] = &[
     "GET /primary HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n",
     "OPTIONS /primary HTTP/1.0\r\n\r\n",
@@ -24,16 +24,16 @@ const REFUSED: &[&str] = &[
     "GET /primary HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nUpgrade: h2c\r\nConnection: Upgrade\r\n\r\n",
 ];
 
-/// How a client behaves besides what it sends.
+/// How a client sends its request and reads the response.
 #[derive(Debug, Clone, Copy)]
 enum Manner {
-    /// Sends all, then waits for the end.
+    /// Sends the whole request, then reads until the connection closes.
     Whole,
-    /// In small pieces with pauses.
+    /// Sends the request in small pieces with pauses.
     Slow,
-    /// Goes away without reading.
+    /// Disconnects without reading.
     Gone,
-    /// Stays, silent.
+    /// Keeps the connection open and idle.
     Stays,
 }
 
@@ -44,7 +44,7 @@ fn request() -> impl Strategy<Value = Vec<u8>> {
         1 => valid().prop_map(|request| request.as_bytes().to_vec()),
         1 => prop::collection::vec(any::<u8>(), 0..300),
         1 => (valid(), 1..40_usize).prop_map(|(request, times)| {
-            // Longer than a head may be, from some number on.
+            // The larger sizes exceed the header limit.
             let header = format!("\r\nX-Padding: {}\r\n", "y".repeat(times * 1_000));
             request.replacen("\r\n", &header, 1).into_bytes()
         }),
@@ -63,7 +63,7 @@ fn manner() -> impl Strategy<Value = Manner> {
     ]
 }
 
-/// A rig whose node is not the primary.
+/// Starts a server whose node is not the primary.
 fn standby(limits: HttpLimits) -> Rig {
     let rig = rig(limits);
     let mut snapshot = serving(1_000);
@@ -73,7 +73,7 @@ fn standby(limits: HttpLimits) -> Rig {
     rig
 }
 
-/// What comes back; the connection, if it is to stay.
+/// Returns the response, and the connection if it must stay open.
 fn send(rig: &Rig, request: &[u8], manner: Manner) -> (Vec<u8>, Option<TcpStream>) {
     let mut stream = rig.connect();
     let pieces = match manner {
@@ -81,7 +81,7 @@ fn send(rig: &Rig, request: &[u8], manner: Manner) -> (Vec<u8>, Option<TcpStream
         _ => request.len().max(1),
     };
     for piece in request.chunks(pieces) {
-        // The server may hang up at any point of it.
+        // The server may close the connection at any point.
         if stream.write_all(piece).is_err() {
             break;
         }
@@ -107,8 +107,7 @@ fn send(rig: &Rig, request: &[u8], manner: Manner) -> (Vec<u8>, Option<TcpStream
     }
 }
 
-/// Asks for `/liveness` again and again until told to stop, and says how long the slowest answer took and how many
-/// there were.
+/// Polls `/liveness` until `stop` is set, counting requests in `asked`. Returns the longest response time.
 fn watch(rig: &Rig, stop: &AtomicBool, asked: &AtomicU64) -> Duration {
     let mut slowest = Duration::ZERO;
     while !stop.load(Ordering::Relaxed) {
@@ -159,7 +158,7 @@ fn under_thousands_of_mangled_requests_it_lives_and_never_claims_to_be_primary()
     assert!(slowest < DEADLINE, "{slowest:?}");
     assert_eq!(rig.ask("GET", "/primary").0, 503);
     rig.snapshots.send_replace(Arc::new(serving(1_000)));
-    assert_eq!(rig.ask("GET", "/primary").0, 200, "and it tells when it is");
+    assert_eq!(rig.ask("GET", "/primary").0, 200, "a primary must be reported");
 }
 
 #[test]
@@ -169,7 +168,7 @@ fn a_head_without_an_end_is_cut_off_long_before_it_fills_the_memory() {
     stream.set_write_timeout(Some(DEADLINE)).expect("a socket");
     stream.write_all(b"GET /primary HTTP/1.1\r\nX: ").expect("open");
     let chunk = [b'y'; 64 << 10];
-    // What the sockets' own buffers hold is far less.
+    // The total far exceeds the capacity of the socket buffers.
     let taken = (0..1_000)
         .take_while(|_| stream.write_all(&chunk).is_ok())
         .count();
@@ -186,7 +185,7 @@ fn many_slow_clients_do_not_keep_a_check_waiting() {
     let mut slow: Vec<TcpStream> = (0..60).map(|_| rig.connect()).collect();
     for byte in b"GET /primary HTTP/1.1\r\nX-Slow: ".iter().cycle().take(200) {
         for stream in &mut slow {
-            // The oldest give way.
+            // The write fails if this connection was evicted.
             let _ = stream.write_all(&[*byte]);
         }
         if byte == &b' ' {

@@ -1,3 +1,5 @@
+//! Tests of the HTTP server over real sockets, with a manual clock.
+
 use super::http::{Clock, HttpLimits, HttpServer};
 use super::listen;
 use agent_core::cluster::{ClusterState, Member, MemberKind};
@@ -17,7 +19,7 @@ use trust::Door;
 
 pub(super) const DEADLINE: Duration = Duration::from_secs(20);
 
-/// A server whose clock stands still until the test moves it on.
+/// An HTTP server whose clock advances only when the test sets it.
 pub(super) struct Rig {
     pub(super) server: HttpServer,
     clock_ms: Arc<AtomicU64>,
@@ -137,10 +139,10 @@ impl Rig {
         stream
     }
 
-    /// Everything that comes back for `request`, until the server closes.
+    /// Sends `request` and returns everything received until the server closes the connection.
     fn raw(&self, request: &[u8]) -> String {
         let mut stream = self.connect();
-        // The server may close before all of it is written.
+        // The server may close the connection before the request is fully written.
         let _ = stream.write_all(request);
         let _ = stream.shutdown(Shutdown::Write);
         let mut bytes = Vec::new();
@@ -186,7 +188,7 @@ async fn with_a_certificate_the_port_speaks_tls_and_goes_on_without() {
     let mut stream = tls.begin("localhost", stream).await.expect("it is who it says");
     stream.write_all(request).await.expect("taken");
     let mut answer = Vec::new();
-    // A server that closes need not say goodbye.
+    // The server may close the connection without a TLS `close_notify`.
     let _ = stream.read_to_end(&mut answer).await;
     assert!(
         answer.starts_with(b"HTTP/1.1 200"),
@@ -295,7 +297,7 @@ fn a_silent_socket_is_closed_after_a_while() {
     half.write_all(b"GET /primary HTT").expect("open");
     for stream in [&mut silent, &mut half] {
         let mut rest = Vec::new();
-        // Either end of stream or a reset, and no timeout of ours.
+        // EOF and a reset are both acceptable, but a client-side timeout is not.
         if let Err(error) = stream.read_to_end(&mut rest) {
             assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
         }

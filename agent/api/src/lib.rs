@@ -1,6 +1,6 @@
-//! The agent's faces to the outside: gRPC for `pgctl`, HTTP for load balancers, probes and monitors.
+//! The agent's external API: gRPC for `pgctl`, and HTTP for load balancers, probes and monitoring.
 //!
-//! This room knows the ports and the core. It never waits for a server, and decides nothing.
+//! This crate depends on the port traits and the core. It never waits for a server and makes no decisions.
 
 mod access;
 mod admit;
@@ -44,7 +44,7 @@ pub use visits::Visits;
 
 use std::time::Duration;
 
-/// A span in milliseconds, as messages carry it.
+/// Converts a duration to milliseconds for a protobuf field, saturating on overflow.
 fn milliseconds(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }

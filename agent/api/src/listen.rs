@@ -1,3 +1,5 @@
+//! Binds the agent's TCP listeners.
+
 use socket2::{Domain, Protocol, Socket, Type};
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
@@ -6,24 +8,25 @@ use std::time::{Duration, Instant};
 /// How many connections may wait to be accepted.
 const BACKLOG: i32 = 1024;
 
-/// A port that cannot be had.
+/// Failure to bind a listening address.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{key}: could not listen on {address}: {source}; check what uses the port with \"ss -ltnp\", or \
      choose another address or port"
 )]
 pub struct BindError {
-    /// The key of the configuration that names the address.
+    /// The configuration key that sets the address.
     pub key: &'static str,
     pub address: SocketAddr,
     pub source: std::io::Error,
 }
 
-/// Opens `address` for connections; `key` names where it is configured, for the error. A port that connections of an
-/// agent before still linger on is taken again at once; one that a living process listens on is not.
+/// Listens on `address`. `key` is its configuration key, for the error message. Connections that linger from a previous
+/// agent do not block the port, but a live listener does.
 ///
 /// # Errors
-/// The port is taken, or the address is not one of this host.
+///
+/// Fails if the port is in use or the address does not belong to this host.
 pub fn listen(key: &'static str, address: SocketAddr) -> Result<TcpListener, BindError> {
     let open = || {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
@@ -36,14 +39,15 @@ pub fn listen(key: &'static str, address: SocketAddr) -> Result<TcpListener, Bin
     open().map_err(|source| BindError { key, address, source })
 }
 
-/// How long [`take_over`] waits, and how often it tries.
+/// How long [`take_over`] keeps retrying.
 const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(3);
 const TRY_AGAIN: Duration = Duration::from_millis(10);
 
-/// The same for the first port that an agent opens. A killed agent keeps its ports until its last thread has returned
-/// from the disk, and may count as dead before: the next one waits a moment for that.
+/// Like [`listen`], but retries briefly if the port is in use. Used for the first port that an agent opens: a killed
+/// agent may appear dead, yet keeps its ports until its last thread has returned from disk I/O.
 ///
 /// # Errors
+///
 /// As for [`listen`].
 pub fn take_over(key: &'static str, address: SocketAddr) -> Result<TcpListener, BindError> {
     let begun = Instant::now();

@@ -1,4 +1,4 @@
-//! What `pgctl` orders of one server, which only the agent beside it can do.
+//! Requests that only the agent on the target server's node can execute.
 
 use super::admit::{earlier, member};
 use super::control_service::ControlService;
@@ -10,7 +10,7 @@ use agent_ports::wall_time::stamp;
 use proto::control as wire;
 use tonic::{Response, Status};
 
-/// Whether this is the agent of `name`.
+/// Rejects the request unless this is the agent of node `name`.
 pub(super) fn check(consensus: &dyn Consensus, name: &str, what: &str) -> Result<(), Status> {
     let state = consensus.state();
     let node = member(&state, name)?;

@@ -1,5 +1,7 @@
-//! How far a switchover or an ordered failover has come, told from the replicated state alone: any agent can tell it,
-//! also after the one that was asked first has died.
+//! Streams the progress of a switchover or a manual failover.
+//!
+//! The stages derive from the replicated state alone, so any agent can report them, even if the agent that received the
+//! request has died.
 
 use super::control_service::ControlService;
 use super::{milliseconds, refusal, visibility};
@@ -14,22 +16,22 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// What is told of a request, as a stream that ends with its outcome.
+/// A stream of progress messages that ends with the request's outcome.
 pub(super) type ProgressStream = ReceiverStream<Result<wire::Progress, Status>>;
 
-/// Allowed on top of the switchover's own deadlines before its outcome counts as unknown.
+/// Grace period beyond the switchover's own deadlines, after which the outcome is reported as unknown.
 const PATIENCE: Duration = Duration::from_secs(15);
 
 const POLL: Duration = Duration::from_secs(1);
 
-/// Who asked for what, and from where it started.
+/// The request whose progress is reported.
 #[derive(Debug, Clone)]
 pub(super) struct Watched {
     pub(super) request: RequestId,
     pub(super) kind: Kind,
     pub(super) from: Option<NodeId>,
     pub(super) to: NodeId,
-    /// The epoch that was the newest before the request.
+    /// The latest epoch before the request.
     pub(super) epoch: Epoch,
 }
 
@@ -39,12 +41,12 @@ pub(super) enum Kind {
     Failover,
 }
 
-/// How far a request has come.
+/// The current stage of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Stage {
     pub(super) phase: &'static str,
     pub(super) message: String,
-    /// Whether it is over, and whether it succeeded.
+    /// Whether the request succeeded, or `None` while it is in progress.
     pub(super) over: Option<bool>,
 }
 
@@ -64,7 +66,7 @@ fn over(succeeded: bool, message: String) -> Stage {
     }
 }
 
-/// Tells of each new stage until the outcome.
+/// Streams each new stage until the request finishes.
 pub(super) fn follow(service: &ControlService, watched: Watched) -> ProgressStream {
     let (consensus, overview) = (Arc::clone(&service.consensus), Arc::clone(&service.overview));
     let (tell, told) = mpsc::channel(16);
@@ -76,7 +78,7 @@ pub(super) fn follow(service: &ControlService, watched: Watched) -> ProgressStre
             .switchover_deadline_ms
             .saturating_mul(2);
         let deadline = Duration::from_millis(deadline).saturating_add(PATIENCE);
-        // A checkpoint, a shutdown or a promotion may take any time. The agents end those that stall.
+        // A checkpoint, shutdown or promotion may take arbitrarily long. The agents abort those that stall.
         let overdue = async {
             let mut idle = Duration::ZERO;
             while idle < deadline {
@@ -118,7 +120,7 @@ pub(super) fn follow(service: &ControlService, watched: Watched) -> ProgressStre
             () = overdue => {
                 let waited = began.elapsed().as_secs();
                 let text = format!("request {} has not finished after {waited} s", watched.request);
-                // Fails only if nobody listens any more.
+                // Sending fails only if the client has disconnected.
                 let _ = tell.send(Err(refusal::unknown_outcome(text))).await;
             },
         }
@@ -179,7 +181,7 @@ async fn tell_stages(
     }
 }
 
-/// How far the request has come in `state`; `None` while that state does not know of it yet.
+/// Returns the request's stage in `state`, or `None` if the request has not been applied yet.
 pub(super) fn stage(state: &ClusterState, watched: &Watched) -> Option<Stage> {
     match watched.kind {
         Kind::Switchover => switchover_stage(state, watched),
@@ -261,7 +263,7 @@ fn failover_stage(state: &ClusterState, watched: &Watched) -> Option<Stage> {
     ))
 }
 
-/// The epoch is granted; it is over once the new primary lets clients in.
+/// Returns the stage after the grant. The request is finished once the new primary accepts writes.
 fn opening(state: &ClusterState, watched: &Watched, why: &str) -> Stage {
     let to = state.name_of(watched.to);
     let opened = state

@@ -1,7 +1,7 @@
-//! Every way in which a request can fail, as a gRPC status. This is the one place where the two meet.
+//! Maps request failures to gRPC statuses. All such conversions are in this module.
 //!
-//! The message says what happened. The metadata carry `pgctl-id`, a stable kebab-case id that programs may test, and
-//! `pgctl-next-bin`, what to do next.
+//! The message describes the failure. The metadata contains `pgctl-id`, a stable kebab-case error ID for programs, and
+//! `pgctl-next-bin`, a hint for the user.
 
 use agent_core::cluster::{Rejected, Unfit};
 use agent_core::units::Span;
@@ -12,17 +12,17 @@ pub(super) use agent_ports::refusal::refuse;
 #[cfg(test)]
 pub(super) use agent_ports::refusal::{ID, NEXT};
 
-/// The request itself is wrong.
+/// Builds the status for an invalid request.
 pub(super) fn invalid(id: &str, message: impl Into<String>, next: &str) -> Status {
     refuse(Code::InvalidArgument, id, message, next)
 }
 
-/// The state of the cluster stands in the way.
+/// Builds the status for a request that conflicts with the cluster's state.
 pub(super) fn conflict(id: &str, message: impl Into<String>, next: &str) -> Status {
     refuse(Code::FailedPrecondition, id, message, next)
 }
 
-/// The request was taken, and how it ended is not known.
+/// Builds the status for an accepted request whose outcome is unknown.
 pub(super) fn unknown_outcome(message: impl Into<String>) -> Status {
     refuse(
         Code::Unknown,
@@ -32,7 +32,7 @@ pub(super) fn unknown_outcome(message: impl Into<String>) -> Status {
     )
 }
 
-/// The cluster's answer to a command that was not carried out.
+/// Converts the error of a failed proposal.
 pub(super) fn of_propose(error: ProposeError) -> Status {
     match error {
         ProposeError::Rejected(rejected) => of_rejection(rejected),
@@ -82,7 +82,7 @@ pub(super) fn of_rejection(rejected: Rejected) -> Status {
     }
 }
 
-/// A switchover that has no fit target.
+/// Converts the rejection of a switchover target.
 pub(super) fn of_unfit(unfit: &Unfit) -> Status {
     conflict(unfit.id, unfit.found.clone(), &unfit.next)
 }

@@ -1,4 +1,4 @@
-//! What an operator orders of several servers at once.
+//! Handlers for rolling restart requests.
 
 use super::admit::{earlier, member};
 use super::refusal;
@@ -9,7 +9,7 @@ use proto::control as wire;
 use std::collections::BTreeSet;
 use tonic::Status;
 
-/// The command that an order, or its end, becomes.
+/// Builds the command that starts or cancels a rolling restart.
 pub(super) fn command(
     state: &ClusterState,
     request: RequestId,
@@ -41,7 +41,7 @@ pub(super) fn command(
     })
 }
 
-/// For whoever asks about the cluster.
+/// Returns the current restart and the outcome of the last one, for the cluster status.
 pub(super) fn describe(state: &ClusterState) -> (Option<wire::RestartOrder>, Option<wire::RestartOutcome>) {
     let order = state.restart.as_ref().map(|order| wire::RestartOrder {
         request: order.request.0.clone(),

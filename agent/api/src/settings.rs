@@ -1,4 +1,4 @@
-//! The cluster's settings by name, for `pgctl config`.
+//! Reads, validates and changes cluster settings by name, for `pgctl config`.
 
 use super::refusal;
 use agent_core::cluster::{AssignError, ClusterState, SETTING_KEYS, Settings};
@@ -11,7 +11,7 @@ use proto::control as wire;
 use std::collections::BTreeMap;
 use tonic::Status;
 
-/// All settings, with their defaults and what may be given.
+/// Lists all settings with their defaults and allowed values. Secrets are redacted.
 pub(super) fn shown(state: &ClusterState, settings: &Settings) -> wire::Settings {
     let redacted = RedactedSettings::of(state);
     let defaults = Settings::default();
@@ -35,7 +35,7 @@ pub(super) fn shown(state: &ClusterState, settings: &Settings) -> wire::Settings
     }
 }
 
-/// The versions that are kept, the newest among them.
+/// Lists the retained versions of the settings, including the current one.
 pub(super) fn past(state: &ClusterState) -> wire::PastSettings {
     let redacted = RedactedSettings::of(state);
     let version = |settings: &Settings| wire::SettingsVersion {
@@ -59,7 +59,7 @@ pub(super) fn past(state: &ClusterState) -> wire::PastSettings {
     wire::PastSettings { versions }
 }
 
-/// Has a server's own programs look at PostgreSQL's settings, where these are changed.
+/// Validates changed PostgreSQL settings with a server's binaries.
 pub(super) async fn try_on_a_server(
     server: &dyn ServerHere,
     before: &Settings,
@@ -75,7 +75,8 @@ pub(super) async fn try_on_a_server(
             refused.join("; "),
             "Test values with \"pgctl config check KEY=VALUE\".",
         )),
-        // They may be what mends the servers. Each leaves out what it does not take, and says so.
+        // Accept the change, because it may be what repairs the servers. Each node omits and reports any setting that
+        // its server rejects.
         Err(why) => {
             tracing::warn!(why, "could not validate the new settings on any server");
             Ok(())
@@ -83,7 +84,7 @@ pub(super) async fn try_on_a_server(
     }
 }
 
-/// The settings with `assignments` applied in order and placeholders resolved, and everything that is wrong with the result.
+/// Applies `assignments` in order and resolves placeholders. Returns the resulting settings and all validation errors.
 pub(super) fn assigned(state: &ClusterState, assignments: &[wire::Assignment]) -> (Settings, Vec<String>) {
     let mut changed = state.settings.clone();
     let mut problems = Vec::new();
@@ -118,7 +119,7 @@ pub(super) fn assigned(state: &ClusterState, assignments: &[wire::Assignment]) -
     (changed, problems)
 }
 
-/// The same, refused if anything is wrong.
+/// Like `assigned`, but also checks the watchdogs and rejects the request on any error.
 pub(super) fn accepted(
     state: &ClusterState,
     assignments: &[wire::Assignment],
@@ -144,7 +145,7 @@ pub(super) fn accepted(
     }
 }
 
-/// What is wrong, and the arithmetic of the timing.
+/// Returns all validation errors and the evaluated timing constraints.
 pub(super) fn checked(
     state: &ClusterState,
     assignments: &[wire::Assignment],
@@ -165,12 +166,12 @@ pub(super) fn checked(
     }
 }
 
-/// The watchdogs that nodes have told of: by their timeout and whether they are required, the names of the nodes.
+/// The names of the nodes that report a watchdog, grouped by its timeout and whether it is required.
 #[derive(Debug, Default)]
 pub(super) struct Watchdogs(BTreeMap<(u64, bool), Vec<String>>);
 
 impl Watchdogs {
-    /// As the newest reports tell of them.
+    /// Collects the watchdogs from the latest reports.
     pub(super) fn of(state: &ClusterState, view: &ClusterView) -> Watchdogs {
         let mut found = Watchdogs::default();
         for (node, (_, report)) in &view.reports {
@@ -201,7 +202,8 @@ impl Watchdogs {
         checks.collect()
     }
 
-    /// A node that requires its watchdog could not be promoted any more.
+    /// Returns an error for each required watchdog that does not fit `timing`, because its nodes could no longer be
+    /// promoted.
     fn problems(&self, timing: &Timing) -> Vec<String> {
         let broken = self
             .each(timing)

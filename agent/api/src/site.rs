@@ -17,7 +17,7 @@ use tonic::{Response, Status};
 
 /// How long the other site may take to receive the WAL that exists when `site follow` is requested.
 const CATCH_UP: Duration = Duration::from_secs(3);
-/// How long the other site's servers must stay stopped before a promotion takes them for lost.
+/// How long the other site's servers must stay stopped before a promotion considers them lost.
 const RESTART: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(200);
 
@@ -71,7 +71,7 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
         .following
         .as_ref()
         .filter(|it| it.phase == SitePhase::Following);
-    // The state machine answers in every other state.
+    // In every other phase, the state machine decides the request.
     let (Some(following), Some(system)) = (following, state.system_id) else {
         return Ok(());
     };

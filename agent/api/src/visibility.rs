@@ -12,7 +12,8 @@ const VISIBLE_TIMEOUT: Duration = Duration::from_secs(4);
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(10);
 
-/// Waits until every running node has acted on all that this node has applied, and has the others' reports of that.
+/// Waits until every running node has acted on the entries that this node has applied, and has received the other
+/// nodes' resulting reports.
 pub(super) async fn wait_until_visible(consensus: &dyn Consensus, overview: &dyn Overview) {
     let index = consensus.applied_index();
     poll(VISIBLE_TIMEOUT, || {
@@ -21,7 +22,7 @@ pub(super) async fn wait_until_visible(consensus: &dyn Consensus, overview: &dyn
     .await;
 }
 
-/// The log index up to which that is true; `None` if no node reports its progress.
+/// Returns the log index up to which changes are visible on all nodes, or `None` if no node reports its progress.
 pub(super) fn visible_index(consensus: &dyn Consensus, overview: &dyn Overview) -> Option<u64> {
     let state = consensus.state();
     state

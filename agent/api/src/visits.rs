@@ -15,18 +15,18 @@ use tokio::sync::watch;
 use tonic::{Code, Status};
 use trust::{Caller, Credentials};
 
-/// So many changes somebody may ask for at once, and so many more each second.
+/// The rate limit for change requests: a client's burst size, followed by the refill rate per second.
 const AT_ONCE: f64 = 100.0;
 const A_SECOND: f64 = 5.0;
-/// So many are counted; whoever has asked for nothing lately is forgotten.
+/// The number of tracked clients at which those without recent requests are dropped.
 const COUNTED: usize = 1_000;
 
-/// What a request was about, as the service that has answered it says.
+/// The change that a request made, attached to the response for the audit log.
 #[derive(Debug, Clone)]
 pub struct Told(pub String);
 
 impl Told {
-    /// A change, as the cluster keeps it.
+    /// Describes a replicated command as JSON, without passwords.
     pub fn command(command: &Command) -> Told {
         match serde_json::to_value(command) {
             Ok(mut value) => {
@@ -34,7 +34,7 @@ impl Told {
                 let Value::Object(mut fields) = value else {
                     return Told(String::new());
                 };
-                // The method says what is done.
+                // The audit record already has the method name and the time.
                 let said = |name: &str| matches!(name, "do" | "request" | "at");
                 fields.retain(|name, value| !said(name) && !value.is_null());
                 match fields.is_empty() {
@@ -46,7 +46,7 @@ impl Told {
         }
     }
 
-    /// Settings, before and after.
+    /// Describes the differences between two versions of the settings.
     pub fn settings(before: &wire::Settings, after: &wire::Settings) -> Told {
         let old: BTreeMap<&str, &str> = before
             .settings
@@ -74,7 +74,7 @@ impl Told {
     }
 }
 
-/// Nobody reads passwords in a log, whatever they belong to.
+/// Removes every password field, so that none reaches the log.
 fn without_passwords(value: &mut Value) {
     match value {
         Value::Object(fields) => {
@@ -87,17 +87,18 @@ fn without_passwords(value: &mut Value) {
     }
 }
 
+/// State shared by all API requests.
 pub struct Visits {
     pub(super) log: AuditLog,
     credentials: Option<Arc<Credentials>>,
     secret_file: Option<PathBuf>,
     accesses: Mutex<Accesses>,
-    /// What each may ask for still, and when that was.
+    /// The token bucket of each client: remaining tokens and the time of the last update.
     left: Mutex<BTreeMap<String, (f64, Instant)>>,
 }
 
 impl Visits {
-    /// `secret_file`: what a node is given that was invited.
+    /// `secret_file` contains the cluster secret that invited nodes receive.
     #[must_use]
     pub fn new(state_dir: &Path, secret_file: Option<PathBuf>) -> Visits {
         Visits {
@@ -135,7 +136,7 @@ impl Visits {
         }
     }
 
-    /// Goes by what the cluster says from now on.
+    /// Replaces the known credentials and revocations.
     pub(super) fn follow(&self, accesses: &Accesses) {
         self.accesses
             .lock()
@@ -167,7 +168,8 @@ impl Visits {
             .map_err(|error| refuse(Code::Unauthenticated, "access-expired", error.to_string(), HINT))
     }
 
-    /// Whether somebody may ask for one more change now: a program that has gone wild must not fill the log of the cluster.
+    /// Takes one token from the client's rate limit, and returns whether one was available. This keeps a runaway
+    /// program from flooding the Raft log.
     #[must_use]
     pub fn has_patience_with(&self, visitor: &Visitor, now: Instant) -> bool {
         let mut left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
@@ -217,7 +219,7 @@ mod tests {
         accesses.revoked.insert("ann".to_owned(), WallTime(7));
         visits.follow(&accesses);
         assert!(visits.is_revoked(&ann(5).caller));
-        assert!(visits.is_revoked(&ann(0).caller), "it does not say since when");
+        assert!(visits.is_revoked(&ann(0).caller), "a credential without an issue time is revoked");
         assert!(!visits.is_revoked(&ann(8).caller));
     }
 

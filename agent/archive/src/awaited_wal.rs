@@ -1,19 +1,21 @@
-//! Whether the WAL that a finished backup waits for is there, may come, or never will.
+//! Determines whether the WAL that a finished backup needs is archived, may still arrive, or never will.
 
 use super::placement::{Placement, placement};
 use super::sight::Sight;
 use agent_core::time::WallTime;
 use repository::{Catalogue, Error, Hole, Inventory, Line, Repository, Segment, inventory, inventory_for};
 
-/// Nodes archive their oldest WAL first: once something later has been there for so long, nobody has what is missing; ms.
+/// Nodes archive their oldest WAL first. So if later WAL has been archived for this long, no node has the missing
+/// segments.
 const PASSED_BY_MS: i64 = 1_800_000;
 
-/// How it stands with a backup's WAL, in all repositories.
+/// The state of a backup's required WAL across all repositories.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Awaited {
     /// The backup is complete.
     There,
-    /// It is waited for. `stored` counts the segments up to the gap's end, and grows while a backlog is archived.
+    /// Some WAL is still missing. `stored` counts the segments up to the gap's end, and grows while a backlog is
+    /// archived.
     Missing {
         repository: String,
         hole: Hole,
@@ -23,7 +25,7 @@ pub(super) enum Awaited {
     Never(String),
 }
 
-/// Looks at every repository. Only a gap that lasts makes it list all WAL, in search of later segments.
+/// Checks every repository. All WAL is listed, to search for later segments, only if a gap persists.
 pub(super) async fn look(
     repositories: &[Repository],
     line: &Line,
@@ -68,7 +70,7 @@ pub(super) async fn look(
     Ok(found)
 }
 
-/// Why what a backup lacks is archived by nobody any more; `None` while it may be.
+/// Returns why the backup's missing WAL will never be archived, or `None` while it still may be.
 fn never_comes(entry: &Catalogue, there: &Inventory, sight: &Sight, now: WallTime) -> Option<String> {
     let holes = entry.lacks(there);
     let history = |timeline| there.histories.get(&timeline).cloned();
@@ -79,7 +81,7 @@ fn never_comes(entry: &Catalogue, there: &Inventory, sight: &Sight, now: WallTim
         ));
     }
     holes.iter().find_map(|hole| {
-        // Not what the hole itself says, which is a guess where a note is damaged.
+        // Do not use the gap's own reason, which is only a guess if a record is damaged.
         let noted = there.given_up.iter().find(|one| {
             let mut names = one.segments.iter().map(String::as_str);
             names.any(|name| (hole.first.as_str()..=hole.last.as_str()).contains(&name))
@@ -113,7 +115,7 @@ mod tests {
 
     const MINUTE: i64 = 60_000;
 
-    /// Segments of timeline 1, each with when it was archived.
+    /// Returns an inventory with these segments of timeline 1 and their archive times.
     fn archived(segments: &[(u64, i64)]) -> Inventory {
         let keyed = segments
             .iter()
@@ -154,7 +156,7 @@ mod tests {
 
     #[test]
     fn a_backup_waits_for_wal_only_while_that_may_come() {
-        // It needs segment 7, from byte 40 to byte 400.
+        // The backup needs bytes 40 to 400 of segment 7.
         let backup = entry("b", 1, 7);
         let end = 7 * MIB + 400;
         let damaged_note = Inventory {

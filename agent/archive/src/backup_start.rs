@@ -86,7 +86,7 @@ impl Job {
         Ok(Started { writer, stream })
     }
 
-    /// The parent with its ancestors, oldest first. Empty for a full backup.
+    /// Returns the parent with its ancestors, oldest first. Empty for a full backup.
     async fn chain(&self, repositories: &[Repository], line: &Line) -> Result<Vec<Catalogue>, Error> {
         let found = match self.extent {
             Extent::Full(None) => Ok(Vec::new()),
@@ -111,7 +111,7 @@ impl Job {
         let found =
             found.inspect_err(|error| tracing::warn!(%error, "could not search for an interrupted backup"));
         let found = found.ok()??;
-        // Announced first, so that of two nodes at least one sees the other.
+        // Announce the ID before asking the peers, so that of two nodes at least one sees the other.
         self.note_resumed(Some(found.id.clone()));
         if self
             .archive

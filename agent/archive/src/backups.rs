@@ -1,4 +1,4 @@
-//! Base backups: one at a time, told of to whoever asks.
+//! Runs base backups, one at a time, and reports their progress.
 
 use super::Archive;
 use super::awaited_wal::{self, Awaited};
@@ -18,14 +18,14 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tonic::transport::Endpoint;
 
-/// How often progress is told.
+/// How often progress is reported.
 const TELL: Duration = Duration::from_millis(250);
-/// How long archiving may get no closer to a finished backup's end before the backup is reported as incomplete.
+/// A finished backup is reported as incomplete if archiving gets no closer to its end for this long.
 const WAL_STALL: Duration = Duration::from_secs(300);
-/// The segment with the backup's end is closed after this long, if it did not fill by itself.
+/// After this long, a WAL switch is requested to close the segment that contains the backup's end.
 const SWITCH_AFTER: Duration = Duration::from_secs(1);
 const LOOK_SOONEST: Duration = Duration::from_millis(200);
-/// A look lists the repository: each one is as long after the last as there were, up to the longest.
+/// Each poll lists the repository, so the interval grows by this step, up to the maximum.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 const LOOK_LONGEST: Duration = Duration::from_secs(10);
 
@@ -35,21 +35,21 @@ const OUTAGE: Duration = Duration::from_secs(900);
 /// How often the server is copied before an invalid control file fails the backup.
 const CONTROL_FILE_ATTEMPTS: u32 = 3;
 
-/// The backup that is under way or was last.
+/// Tracks the running or most recent backup of this node.
 #[derive(Default)]
 pub(super) struct Desk {
     current: Mutex<Option<(String, watch::Receiver<BackupProgress>)>>,
-    /// The ID that it has taken over from an interrupted backup.
+    /// The ID that the running backup has taken over from an interrupted one.
     pub resumed: Mutex<Option<String>>,
 }
 
-/// Why a backup cannot begin.
+/// The error for starting a backup while the backup `id` is running.
 pub(super) struct Busy {
     pub id: String,
 }
 
 impl Desk {
-    /// The ID under which this node is writing a backup.
+    /// Returns the ID under which this node is writing a backup.
     pub(super) fn running(&self) -> Option<String> {
         let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let (id, progress) = current.as_ref()?;
@@ -62,7 +62,7 @@ impl Desk {
         is_running.then(|| resumed.unwrap_or_else(|| id.clone()))
     }
 
-    /// The progress of backup `id`, which `begin` begins if it is not known.
+    /// Returns the progress of backup `id`. Calls `begin` to start it, unless it is the current backup.
     pub(super) fn join_or_begin(
         &self,
         id: &str,
@@ -84,19 +84,19 @@ impl Desk {
     }
 }
 
-/// Asks the cluster whether a claim still stands.
+/// Checks with the cluster that this node's claim on the job is still valid.
 pub(super) type Seal = Box<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
-/// What is different about a backup that the cluster has ordered.
+/// The parameters of a backup that runs as a scheduled job.
 pub(super) struct Claimed {
-    /// Earlier attempts for the same due time: if one of them was finished after all, that is the backup.
+    /// The IDs of earlier attempts for the same due time. If one of them did finish, it is used instead.
     pub earlier: Vec<String>,
     pub extent: Extent,
     pub seal: Seal,
     pub meters: agent_runner::Meters,
 }
 
-/// Takes a backup that the cluster has ordered, and returns its ID and a description. Dropping the future cancels it.
+/// Takes a scheduled backup, and returns its ID and a description. Dropping the future cancels it.
 pub(super) async fn claimed(
     archive: Arc<Archive>,
     id: String,
@@ -142,7 +142,7 @@ pub(super) async fn claimed(
     said
 }
 
-/// Takes a backup and tells of it.
+/// Starts a manual backup in the background, and returns its progress channel.
 pub(super) fn begin(
     archive: &Arc<Archive>,
     id: &str,
@@ -187,12 +187,12 @@ pub(super) struct Job {
     tell: watch::Sender<BackupProgress>,
     begun: Instant,
     pub extent: Extent,
-    /// Why everything was copied, where an increment could have been expected.
+    /// The reason for taking a full backup when an incremental one was expected.
     full_because: OnceLock<String>,
     warnings: OnceLock<Vec<String>>,
-    /// `None` for one that an operator asked for.
+    /// `None` for a manual backup.
     claimed: Option<Claimed>,
-    /// An interrupted backup may be continued.
+    /// Whether an interrupted backup may be resumed.
     pub resume: bool,
 }
 
@@ -225,7 +225,7 @@ impl Job {
         Ok(entry)
     }
 
-    /// The backup of an earlier attempt, whose node was lost after it had written all of it, be it into one repository only.
+    /// Returns the backup of an earlier attempt whose node failed after finishing it in at least one repository.
     async fn finished_before(
         &self,
         repositories: &[Repository],
@@ -350,11 +350,11 @@ impl Job {
     pub(super) fn is_full_because(&self, why: String) {
         tracing::info!(backup = self.id, why, "taking a full backup");
         self.tell(|progress| progress.message = format!("full backup: {why}"));
-        // It is decided once.
+        // Keep the first reason.
         let _ = self.full_because.set(why);
     }
 
-    /// For the event: what sort of backup it is, where there are two.
+    /// Describes the kind of backup for the event text. Empty for a regular full backup.
     fn sort(&self, entry: &Catalogue) -> String {
         match (&entry.parent, self.full_because.get()) {
             (Some(parent), _) => format!("incremental backup based on {parent}, "),
@@ -363,7 +363,7 @@ impl Job {
         }
     }
 
-    /// A backup is of use only with the WAL up to its end, in every repository.
+    /// Waits until every repository has the WAL up to the backup's end, without which the backup is unusable.
     async fn wait_for_wal(
         &self,
         repositories: &[Repository],
@@ -377,7 +377,7 @@ impl Job {
         let mut archived = self.archive.pusher.archived();
         let mut count = *archived.borrow();
         loop {
-            // An earlier backlog is not among the segments that are listed.
+            // Archiving an earlier backlog also counts as progress, although those segments are not listed.
             if *archived.borrow() != count {
                 advanced = Instant::now();
             }
@@ -394,7 +394,7 @@ impl Job {
                     }
                     (repository, hole)
                 }
-                // The next one must not wait behind it.
+                // Fail now, so that this backup does not delay the next one.
                 Awaited::Never(why) => {
                     let next = match self.claimed {
                         Some(_) => "a new backup will be taken automatically",
@@ -406,7 +406,7 @@ impl Job {
                     ));
                 }
             };
-            // One that was ordered stays with its node: another attempt would copy everything again.
+            // A scheduled backup keeps waiting, because another attempt would copy everything again.
             if advanced.elapsed() >= WAL_STALL && self.claimed.is_none() {
                 return Err(format!(
                     "backup data is stored, but required WAL segments {} to {} are not archived in \
@@ -427,7 +427,7 @@ impl Job {
             self.tell(|progress| {
                 progress.message = format!("{} to {} in {repository}", hole.first, hole.last)
             });
-            // This node archives too, and knows at once what it has archived. Each look lists the repository.
+            // Each poll lists the repository, so poll early only when this node has archived a file.
             tokio::time::sleep(LOOK_SOONEST).await;
             let told = tokio::time::timeout(pause, archived.changed()).await;
             if matches!(told, Ok(Err(_))) {
@@ -437,7 +437,7 @@ impl Job {
         }
     }
 
-    /// Has the primary close its segment.
+    /// Asks the primary to switch to a new WAL segment, optionally after a checkpoint.
     pub(super) async fn switch_wal(&self, checkpoint: bool) -> Result<(), String> {
         let sight = (self.archive.sight)();
         if sight.holds {

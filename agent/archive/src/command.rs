@@ -1,18 +1,19 @@
-//! What the server is told to run for each file.
+//! Builds the `archive_command` and `restore_command` values, which run `pgctl-wal`.
 
 use agent_ports::WalCommands;
 use std::path::{Path, PathBuf};
 
-/// Where `pgctl-wal` asks the agent: beside the server's own socket, which the server's user can reach.
+/// Returns the path of the socket for `pgctl-wal`. It is in the server's socket directory, which the server's user can
+/// access.
 #[must_use]
 pub fn socket_path(socket_dir: &Path, port: u16) -> PathBuf {
     socket_dir.join(format!(".pgctl-wal.{port}"))
 }
 
-/// What the server runs for its WAL. The helper lies beside the agent's own program.
+/// Builds the server's WAL commands. `pgctl-wal` must be in the same directory as the agent's executable.
 ///
 /// # Errors
-/// It is not there: nothing would ever be archived.
+/// Fails if it is missing, because no WAL could be archived.
 pub fn wal_commands(socket: &Path) -> Result<WalCommands, String> {
     let helper = installed_program("pgctl-wal", "WAL archiving")?;
     let asks = |what: &str| format!("{} {} {what}", quoted(&helper), quoted(socket));
@@ -39,7 +40,7 @@ pub(super) fn installed_program(name: &str, purpose: &str) -> Result<PathBuf, St
     Ok(program)
 }
 
-/// For the shell, and for the server, which takes `%` for the beginning of its own.
+/// Quotes a path for the shell, and escapes `%`, which PostgreSQL treats as a placeholder.
 fn quoted(path: &Path) -> String {
     pg_quote::wal_command_word(&path.to_string_lossy())
 }

@@ -1,4 +1,4 @@
-//! What was done since the agent started, for people and for alarms.
+//! Archiving statistics since the agent started, the events that result from them, and the error type of archiving.
 
 use super::Archive;
 use super::discarded_wal::propose;
@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// How often the cluster is told at most of what was put right.
+/// The minimum interval between reports of damage and repairs to the cluster.
 const TELL: Duration = Duration::from_secs(10);
 
-/// Counts and last events.
+/// Archiving counters and the most recent events.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Tally {
     pub archived: u64,
@@ -25,7 +25,7 @@ pub(super) struct Tally {
     pub given_up: u64,
     /// The kinds and texts of events that are not recorded yet.
     pub events: Vec<(&'static str, String)>,
-    /// The name, and when, ms since 1970.
+    /// The file name, and the Unix time in milliseconds.
     pub last_archived: Option<(String, u64)>,
     pub last_error: Option<(String, u64)>,
     /// The last file that was reported as blocking the archiver.
@@ -51,7 +51,7 @@ impl Tally {
     }
 }
 
-/// Records damage and repairs as events, for as long as the archive is there.
+/// Records damage and repairs as cluster events, until the archive is dropped.
 pub(super) async fn tell_of_mending(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
     loop {
         let Some(archive) = archive.upgrade() else { return };
@@ -80,7 +80,7 @@ pub(super) async fn tell_of_mending(archive: Weak<Archive>, consensus: Arc<dyn C
 
 const REMEDY: &str = "see \"Rejected WAL files\" in docs/repository-maintenance.md";
 
-/// Why a file was not archived.
+/// The reason why a file was not archived.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PushError {
     #[error(transparent)]
@@ -119,10 +119,10 @@ impl PushError {
         }
     }
 
-    /// The repository that does not take anything now, if it is that.
+    /// Returns the repository that currently rejects all writes, if that is the cause.
     pub(super) fn broken_repository(&self) -> Option<&str> {
         match self {
-            // Something about this one file.
+            // These errors concern only one file.
             PushError::Repository(
                 Error::Different { .. } | Error::Refused { .. } | Error::Damaged { .. },
             ) => None,

@@ -1,5 +1,7 @@
-//! WAL that was let go of because too much waited (`wal_queue_max_bytes`): known for good before the server is told that it
-//! is archived, told to the cluster, noted in the repositories as soon as they can be reached, and followed by a full backup.
+//! Tracks the WAL that was discarded because the unarchived WAL exceeded `wal_queue_max_bytes`.
+//!
+//! A discard is recorded durably on this node before the server is allowed to recycle the segment. It is then reported
+//! to the cluster, recorded in the repositories once they are reachable, and followed by a full backup.
 
 use super::Archive;
 use agent_core::cluster::{Command, DutyChange, DutyKind};
@@ -13,18 +15,18 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-/// Where it is kept until the repositories have it.
+/// The state file that lists discarded segments until all repositories have recorded them.
 const FILE: &str = "given-up.json";
-/// Where it is kept if it was damaged: until that was told, and afterwards.
+/// The names of a damaged list before and after the damage is reported.
 const DAMAGED: &str = "given-up.damaged";
 const TOLD: &str = "given-up.damaged.told";
-/// How often it is tried to note it in the repositories.
+/// The interval between attempts to record the discards in the repositories.
 const EVERY: Duration = Duration::from_secs(5);
-/// How often the cluster is told at most: each segment would fill its history.
+/// The minimum interval between cluster events. One event per segment would flood the history.
 const TELL: Duration = Duration::from_secs(60);
 const PROPOSAL: Duration = Duration::from_secs(5);
 
-/// What this node has let go of and not every repository knows of.
+/// The segments that this node has discarded and that are not yet recorded in every repository.
 pub(super) struct Ledger {
     path: PathBuf,
     known: Mutex<Known>,
@@ -33,7 +35,7 @@ pub(super) struct Ledger {
 #[derive(Default)]
 struct Known {
     names: Vec<String>,
-    /// Why the file cannot be read. Nothing is let go of meanwhile.
+    /// The error from reading the file. No segment is discarded while it is set.
     unread: Option<String>,
 }
 
@@ -44,7 +46,7 @@ impl Ledger {
         Ledger { path, known }
     }
 
-    /// Writes down that `name` is let go of. Until that is durable it is not.
+    /// Durably adds `name` to the list. The segment may be discarded only after this succeeds.
     pub(super) fn add(&self, name: &str) -> std::io::Result<()> {
         self.change(|names| {
             if names.iter().all(|known| known != name) {
@@ -53,7 +55,7 @@ impl Ledger {
         })
     }
 
-    /// What was let go of; why that is not known, where it is not.
+    /// Returns the listed segments, or the error from reading the list.
     fn names(&self) -> Result<Vec<String>, String> {
         self.read(&mut self.known())
     }
@@ -68,7 +70,7 @@ impl Ledger {
         }
     }
 
-    /// The damaged file, until it was told that what it held is not known.
+    /// Returns the path of a damaged list whose loss has not been reported yet.
     fn damaged(&self) -> Option<PathBuf> {
         let path = self.path.with_file_name(DAMAGED);
         path.exists().then_some(path)
@@ -97,7 +99,7 @@ impl Ledger {
     }
 }
 
-/// What the file says. One that is damaged is set aside, so that it is neither taken for an empty one nor written over.
+/// Reads the list. A damaged file is renamed, so that it is neither mistaken for an empty list nor overwritten.
 fn load(path: &Path) -> Known {
     let unread = |error: std::io::Error| Known {
         unread: Some(format!("{}: {error}", path.display())),
@@ -110,7 +112,7 @@ fn load(path: &Path) -> Known {
     };
     let names = match sealed::open(&bytes) {
         Sealed::Whole(text) => serde_json::from_str(text).ok(),
-        // Of an agent that did not seal it.
+        // Older agents wrote the file without a checksum.
         Sealed::Plain(bytes) => serde_json::from_slice(bytes).ok(),
         Sealed::Damaged => None,
     };
@@ -128,7 +130,7 @@ fn set_aside(path: &Path, name: &str) -> std::io::Result<()> {
     std::fs::File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
 
-/// Tells of it, for as long as the archive is there.
+/// Reports and records discarded WAL, until the archive is dropped.
 pub(super) async fn run(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
     let mut told = 0;
     let mut told_at: Option<Instant> = None;
@@ -183,8 +185,8 @@ async fn tell(archive: &Archive, consensus: &Arc<dyn Consensus>, more: u64, name
     .await
 }
 
-/// Whatever was given up is not known any more: everybody is told, and a full backup gets over any hole there may be. The holes
-/// themselves are found by what is missing; none of them is explained away by a guess.
+/// Reports that the list of discarded segments is lost, and requests a full backup that covers any gap. Gaps are still
+/// detected from the missing segments, and none is attributed to a discard by guessing.
 async fn tell_of_damage(
     archive: &Archive,
     consensus: &Arc<dyn Consensus>,
@@ -211,7 +213,8 @@ async fn tell_of_damage(
     told.map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// Notes it in every repository; then a backup is ordered, and it is done with.
+/// Records the discarded segments in every repository that lacks them, requests a full backup, and removes them from
+/// the list.
 async fn settle(archive: &Archive, consensus: &Arc<dyn Consensus>, names: Vec<String>) -> Result<(), String> {
     let (line, repositories) = archive.all_repositories().await?;
     let mut missing = 0;
@@ -246,7 +249,8 @@ async fn settle(archive: &Archive, consensus: &Arc<dyn Consensus>, names: Vec<St
     removed.map_err(|error| error.to_string())
 }
 
-/// Has a full backup taken as if it were due: by a node that is chosen, and by another one if that dies.
+/// Requests a full backup as a scheduled job, so that the cluster chooses a node and retries on another if that one
+/// fails.
 pub(super) async fn order_backup(consensus: &Arc<dyn Consensus>, why: String) -> bool {
     propose(consensus, |at| {
         Command::Duty(Box::new(DutyChange::Order {
@@ -290,7 +294,7 @@ mod tests {
         assert_eq!(again.damaged(), None);
         assert!(
             Ledger::open(&dir.path().join("nowhere")).add("c").is_err(),
-            "it is not durable"
+            "a failed write must be reported"
         );
     }
 
@@ -326,7 +330,7 @@ mod tests {
         let names = Ledger::open(dir.path()).names();
         assert_eq!(names, Ok(vec!["a".to_owned(), "b".to_owned()]));
         let other = tempfile::tempdir().expect("a folder");
-        std::fs::create_dir(other.path().join(FILE)).expect("what is no file");
+        std::fs::create_dir(other.path().join(FILE)).expect("a directory in place of the file");
         let ledger = Ledger::open(other.path());
         assert!(ledger.names().is_err() && ledger.add("c").is_err());
         std::fs::remove_dir(other.path().join(FILE)).expect("mended");

@@ -1,5 +1,5 @@
-//! A drill: a backup is restored into scratch space, recovered, looked at, and thrown away. What was found is kept in the
-//! repository.
+//! Restore drills. A drill restores a backup into a temporary directory, recovers it, checks it and deletes it. The
+//! result is stored in the repository.
 
 use super::drill_choice::{Which, choose, in_turn};
 use super::in_place::free_bytes;
@@ -20,29 +20,29 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 
-/// Room that stays free on the volume, bytes.
+/// The space that must remain free on the volume.
 const SPARE: u64 = 1 << 30;
-/// How long one may wait until another one is over and its files are gone.
+/// How long a drill waits for the previous one to finish and remove its files.
 const TURN_WITHIN: Duration = Duration::from_secs(60);
 const HBA_FILE: &str = "pgctl-drill-hba.conf";
 
-/// What was found. The operator's proof that a backup can be restored.
+/// The result of a drill, which is the operator's proof that a backup can be restored.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct Evidence {
     pub id: String,
     pub node: String,
     pub succeeded: bool,
-    /// Why not.
+    /// Empty if the drill succeeded.
     pub error: String,
     pub repository: String,
     /// `newest` or `older`.
     pub which: String,
     pub backup: String,
     pub timeline: u32,
-    /// Empty: the end of the archive.
+    /// Empty if the target was the end of the archive.
     pub target_lsn: String,
     pub reached_lsn: String,
-    /// It had to be reached.
+    /// The LSN that recovery had to reach.
     pub expected_lsn: String,
     pub began_unix_ms: u64,
     pub restore_ms: u64,
@@ -51,31 +51,31 @@ pub(super) struct Evidence {
     pub files: u64,
     pub bytes: u64,
     pub wal_segments: u64,
-    /// Of pg_verifybackup and pg_amcheck: ok, or why they did not run.
+    /// The outcome of `pg_verifybackup`: `ok`, or why it did not run. `amcheck` is the same for `pg_amcheck`.
     pub verified: String,
     pub amcheck: String,
-    /// The newest epoch of which there is a row, and when that was written, by the primary's clock.
+    /// The newest epoch recorded in the restored database. `newest_epoch_at` is when the primary wrote it.
     pub newest_epoch: String,
     pub newest_epoch_at: String,
-    /// The newest row of the primary's own commits, one each second; ms since 1970, by its clock.
+    /// The time of the newest commit probe, which the primary writes every second, in Unix milliseconds.
     pub canary_unix_ms: Option<u64>,
-    /// The newest commit of all that was replayed, or that row.
+    /// The time of the last replayed commit or of that probe, whichever is later.
     pub reached_unix_ms: Option<u64>,
-    /// What the operator's own query gave, row by row.
+    /// The rows that the operator's `drill_sql` returned.
     pub query_rows: Vec<String>,
     /// Known risks of this backup that a drill cannot detect.
     pub warnings: Vec<String>,
 }
 
-/// By the schedule: the newest one to the end of the archive, then an older one to a point on the way, out of the repository whose
-/// turn it is. Says what was found.
+/// Runs a scheduled drill on the first usable repository of `turn`: the newest backup to the end of the archive, then
+/// an older one to a random point. Returns a summary and the results.
 pub(super) async fn scheduled(
     archive: &Arc<Archive>,
     id: &str,
     turn: Vec<String>,
 ) -> Result<(String, Vec<Drilled>), String> {
     let newest = run(archive, id, Which::Newest, &turn, |_| ()).await.outcome()?;
-    // There may be room for one only: the first is removed before the second is looked at.
+    // The disk may hold only one restore, so wait until the first is removed.
     drop(archive.drilling.lock().await);
     let same = [newest.repository.clone()];
     let id = format!("{id}-older");
@@ -84,8 +84,8 @@ pub(super) async fn scheduled(
     Ok((said, vec![newest.drilled(), older.drilled()]))
 }
 
-/// The repositories, that one first whose turn it is: the one after that of the last drill that came off. One that fails keeps its
-/// turn, so that the others' success does not hide it.
+/// Returns the repositories, starting after that of the last successful drill. A failing repository stays first, so
+/// that successes of the others do not hide it.
 pub(super) fn turn(archive: &Archive, state: &ClusterState) -> Vec<String> {
     let last = state.duties.last_done.get(&DutyKind::Drill);
     let last = last.and_then(|record| record.drilled.last());
@@ -93,7 +93,7 @@ pub(super) fn turn(archive: &Archive, state: &ClusterState) -> Vec<String> {
     in_turn(names.collect(), last.map(|last| last.repository.as_str()))
 }
 
-/// Holds a drill, out of the first of these repositories that can be used. It does not fail: what went wrong is among the evidence.
+/// Runs a drill on the first usable of these repositories. Any failure is part of the result.
 pub(super) async fn run(
     archive: &Arc<Archive>,
     id: &str,
@@ -165,7 +165,7 @@ impl Evidence {
         Err(format!("the {which} backup{backup}{repository}: {error}"))
     }
 
-    /// What the cluster keeps of it.
+    /// Returns the summary that is stored in the cluster state.
     pub(super) fn drilled(&self) -> Drilled {
         Drilled {
             repository: self.repository.clone(),
@@ -326,7 +326,7 @@ fn check_room(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), String> {
         0
     };
     let free = free_bytes(place)?;
-    // Replayed WAL is recycled: what lies there at once is bounded.
+    // Replayed WAL is recycled, so only a bounded amount is on disk at a time.
     let wal = plan.segments.saturating_mul(there.segment_bytes).min(SPARE);
     let needed = bytes
         .saturating_add(bytes / 5)
@@ -344,10 +344,10 @@ fn check_room(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// The server's own look at the files against the backup's manifest.
+/// Checks the restored files against the backup manifest with `pg_verifybackup`.
 async fn verify(archive: &Archive, data: &Path) -> Result<String, String> {
     let mut command = archive.source.at_low_priority("pg_verifybackup");
-    // The WAL is replayed in a moment, which looks at it harder.
+    // The WAL is replayed next, which is a stricter check than parsing it.
     command.arg("--no-parse-wal").arg("--quiet").arg(data);
     match scratch::run(command).await? {
         None => Ok("not installed".to_owned()),
@@ -375,7 +375,8 @@ async fn amcheck(archive: &Archive, scratch: &Scratch) -> Result<String, String>
     }
 }
 
-/// The row that each primary writes when it begins must be there, if its position was passed.
+/// Checks that the current epoch, which each new primary records in the database, is present if recovery has passed its
+/// position.
 async fn check_epoch(
     archive: &Archive,
     server: &Server,
@@ -388,7 +389,7 @@ async fn check_epoch(
         sequence("epoch"),
         sequence("epoch_unix_us")
     );
-    // Versions 0.1 and 0.2 write a table.
+    // pgctl 0.1 and 0.2 write a table.
     let table = "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.epochs') AND relkind = 'r'";
     if server.value(table).await? == "1" {
         sources.push_str(" UNION ALL SELECT epoch, at FROM pgctl.epochs");
@@ -414,9 +415,10 @@ async fn check_epoch(
     }
 }
 
-/// How recent is what came out. The agent's probe of commits records the time each second on a primary, whatever clients do.
+/// Determines how recent the restored data is. The agent's commit probe records the time every second on a primary,
+/// regardless of client activity.
 async fn find_newest_commit(server: &Server, evidence: &mut Evidence) -> Result<(), String> {
-    // A view of that name could run somebody's functions.
+    // Accept only a table, because a view of that name could run untrusted functions.
     let there = "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.pulse') AND relkind = 'r'";
     if server.value(there).await? == "1" {
         let canary = "SELECT (extract(epoch FROM max(at)) * 1000)::bigint FROM pgctl.pulse";
@@ -432,7 +434,8 @@ async fn find_newest_commit(server: &Server, evidence: &mut Evidence) -> Result<
     Ok(())
 }
 
-/// The last word: no network, nothing that works by itself, little memory, and nothing that need survive a crash.
+/// Returns settings that override the restored configuration: no network, no background work, little memory and no
+/// durability.
 fn settings(scratch: &Scratch, target: &Target) -> Vec<(&'static str, String)> {
     let text = str::to_owned;
     let mut all = vec![
@@ -444,7 +447,7 @@ fn settings(scratch: &Scratch, target: &Target) -> Vec<(&'static str, String)> {
         ("ssl", text("off")),
         ("logging_collector", text("off")),
         ("log_destination", text("stderr")),
-        // What is loaded might do its work here as well: jobs, subscriptions.
+        // Preloaded libraries and subscriptions could otherwise run their jobs on this copy too.
         ("shared_preload_libraries", String::new()),
         ("session_preload_libraries", String::new()),
         ("max_logical_replication_workers", text("0")),

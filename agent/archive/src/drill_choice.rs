@@ -1,15 +1,15 @@
-//! What a drill restores: out of which repository, which backup, and how far.
+//! Chooses the repository, backup and recovery target of a restore drill.
 
 use agent_core::pg::Lsn;
 use repository::{Catalogue, Inventory, Plan, Target, complete, plan};
 use std::ops::RangeInclusive;
 
-/// Which backup, and how far.
+/// Selects the backup and the recovery target of a drill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Which {
-    /// The newest, to the end of the archive.
+    /// The newest backup, recovered to the end of the archive.
     Newest,
-    /// Another one, if there is one, to any point for which a restore would take it.
+    /// An older backup, if there is one, recovered to a random point for which a restore would choose it.
     Older,
 }
 
@@ -22,14 +22,14 @@ impl Which {
     }
 }
 
-/// The repositories in the order in which they are tried, when `last` had its turn.
+/// Rotates the repository names so that the one after `last` comes first.
 pub(super) fn in_turn(mut names: Vec<String>, last: Option<&str>) -> Vec<String> {
     let had_it = names.iter().position(|name| Some(name.as_str()) == last);
     names.rotate_left(had_it.map_or(0, |at| at + 1));
     names
 }
 
-/// What to restore, and the position that must be reached at least. `draw` takes any number of a range.
+/// Returns the restore plan and the LSN that recovery must reach. `draw` picks a number from a range.
 pub(super) fn choose(
     entries: &[Catalogue],
     there: &Inventory,
@@ -49,7 +49,7 @@ pub(super) fn choose(
     let older = complete.len().saturating_sub(2) as u64;
     let at = usize::try_from(draw(0..=older)).unwrap_or(0);
     let chosen = complete.get(at).ok_or("there is no complete backup")?;
-    // A hole that comes later is in the way of the end of the archive, and not of this.
+    // Plan to the backup's end first, because a later gap would reject a plan to the end of the archive.
     let at_its_end = planned(Target::Immediate, Some(&chosen.id))?;
     let next = complete.get(at + 1).map(|next| there.number_of(next.stop));
     let first = there.number_of(chosen.stop) + 1;
@@ -110,7 +110,7 @@ mod tests {
         );
         let hole = there(&[2..=4, 6..=12]);
         let first = &entries[..2];
-        assert_eq!(chosen(first, &hole, highest), at("first", 4), "up to the hole");
+        assert_eq!(chosen(first, &hole, highest), at("first", 4), "up to the gap");
         let end = ("newest".to_owned(), entries[2].stop);
         assert_eq!(
             chosen(alone, &there(&[9..=9]), lowest),

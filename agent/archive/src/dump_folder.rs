@@ -1,5 +1,5 @@
-//! A dump that several connections write at once: in pg_dump's directory format, into a folder beside the data directory, and
-//! from there into the repositories.
+//! Parallel dumps. `pg_dump` writes its directory format into a temporary directory next to the data directory, which
+//! is then uploaded to the repositories.
 
 use super::dumps::{client, conninfo, now_ms};
 use super::in_place::free_bytes;
@@ -13,19 +13,18 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 
-/// What stays free on the volume of the data directory, bytes.
+/// The space that must remain free on the data directory's volume.
 const SPARE: u64 = 1 << 30;
-/// How often it is looked how much is free.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// Where it is, whether or not there is one now.
+/// Returns the path of the temporary directory, whether or not it exists.
 pub(super) fn place(config: &ArchiveConfig) -> PathBuf {
     let mut name = config.data_dir.file_name().unwrap_or_default().to_owned();
     name.push(".pgctl-dump");
     config.data_dir.with_file_name(name)
 }
 
-/// The folder; it goes with the value.
+/// The temporary directory, which is removed on drop.
 struct Folder(PathBuf);
 
 impl Folder {
@@ -44,7 +43,7 @@ impl Folder {
 impl Drop for Folder {
     fn drop(&mut self) {
         let path = self.0.clone();
-        // It may be large, and this may run where nothing may wait.
+        // Removal can be slow, and this may run on an async thread.
         std::thread::spawn(move || {
             if let Err(error) = os_account::managed::remove_dir_all(&path) {
                 tracing::warn!(%error, folder = %path.display(), "could not remove temporary dump directory; will retry at the next agent start");
@@ -53,19 +52,19 @@ impl Drop for Folder {
     }
 }
 
-/// pg_dump, which ends its own workers when it is asked to end, and not when it is killed.
+/// A running `pg_dump`. It gets SIGTERM on drop, because it then stops its workers, which it cannot do after SIGKILL.
 struct Running(tokio::process::Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
         if let Some(pid) = self.0.id().and_then(|pid| i32::try_from(pid).ok()) {
-            // It may be over.
+            // The process may already have exited.
             let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
         }
     }
 }
 
-/// Takes one database's dump with `jobs` connections.
+/// Dumps one database with `jobs` connections.
 pub(super) async fn take(
     archive: &Archive,
     repositories: &[Repository],
@@ -83,7 +82,7 @@ pub(super) async fn take(
     let folder = Folder::make(&archive.config)?;
     let inside = folder.0.join("dump");
     let mut command = client(archive, "pg_dump");
-    // Compressed by the repository: twice gains nothing.
+    // The repository compresses the dump.
     command.args(["--format=directory", "--compress=0"]);
     command.arg(format!("--jobs={jobs}"));
     command.arg(format!("--file={}", inside.display()));
@@ -98,7 +97,7 @@ pub(super) async fn take(
     let said = tokio::spawn(async move {
         let mut said = String::new();
         if let Some(mut errors) = errors {
-            // What cannot be read is not told.
+            // A read error only loses part of the error message.
             let _ = errors.read_to_string(&mut said).await;
         }
         said
@@ -128,7 +127,7 @@ pub(super) async fn take(
     writer.finish(now_ms()).await.map_err(|error| error.to_string())
 }
 
-/// Without compression a dump is hardly larger than what it is of.
+/// Checks that the volume has space for the dump, which is rarely larger than the database even without compression.
 async fn check_room(archive: &Archive, beside: &Path, database: &str) -> Result<(), String> {
     let mut command = client(archive, "psql");
     command.args(["-AtX", "-c", "SELECT pg_database_size(current_database())"]);

@@ -1,4 +1,4 @@
-//! Logical dumps of this node's server, one database after the other, and the globals.
+//! Takes logical dumps of this node's server: each database in turn, then the global objects.
 
 use super::{Archive, dump_folder};
 use agent_core::units::Size;
@@ -12,27 +12,26 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-/// Bytes that are read from the program at once.
+/// The size of the buffer for reading the dump program's output.
 const PIECE: usize = 256 << 10;
-/// What the ids of scheduled dumps begin with.
 const SCHEDULED: &str = "dump-";
-/// What nobody has written to for so long was given up.
+/// An unfinished dump counts as abandoned if it has not been written to for this long.
 const ABANDONED_MS: i64 = 2 * 86_400_000;
 
 pub(super) struct Asked {
     pub id: String,
-    /// None: all that take connections.
+    /// If empty, all databases that allow connections.
     pub databases: Vec<String>,
     pub globals: bool,
-    /// Where none are named: all of them, though the globals were asked for.
+    /// If no database is named, dump all of them even though `globals` is set.
     pub all: bool,
-    /// Until when they are to be kept, ms since 1970.
+    /// When the dumps may be deleted, in Unix milliseconds.
     pub keep_until_ms: Option<i64>,
-    /// How many connections dump one database at once, 1 to 16.
+    /// The number of parallel connections per database, from 1 to 16.
     pub jobs: u32,
 }
 
-/// Takes the dumps and tells of each.
+/// Takes the dumps, and streams the progress and the result to a client.
 pub(super) async fn run(
     archive: &Arc<Archive>,
     asked: Asked,
@@ -47,11 +46,11 @@ pub(super) async fn run(
         error: outcome.err().unwrap_or_default(),
         dumps: done,
     };
-    // Whoever asked may be gone.
+    // The client may have disconnected.
     let _ = tell.send(Ok(last)).await;
 }
 
-/// Takes the dumps that the cluster has ordered, and lets those of runs before go.
+/// Takes scheduled dumps, and deletes those of all but the last `keep` runs.
 pub(super) async fn claimed(
     archive: Arc<Archive>,
     id: String,
@@ -67,7 +66,7 @@ pub(super) async fn claimed(
         keep_until_ms: None,
         jobs,
     };
-    // Nobody is told on the way.
+    // No client receives the progress.
     let (tell, _) = mpsc::channel(1);
     let mut done = Vec::new();
     take_all(&archive, &asked, &tell, &mut done).await?;
@@ -116,7 +115,7 @@ async fn take_all(
     let all = databases.into_iter().chain(globals.then(String::new));
     for database in all {
         let label = if database.is_empty() { "globals" } else { &database };
-        // The name of an object: what else there may be in a database's name is left out.
+        // The ID is part of object keys, so replace any special characters in the database name.
         let plain: String = label
             .chars()
             .map(|c| if c.is_ascii_alphanumeric() { c } else { '-' })
@@ -137,7 +136,7 @@ async fn take_all(
                 error: String::new(),
                 dumps: Vec::new(),
             };
-            // Nobody waits for what is only told on the way.
+            // Progress messages are dropped rather than waited for.
             let _ = tell.try_send(Ok(progress));
         };
         let dump = if asked.jobs > 1 && !database.is_empty() {
@@ -170,7 +169,7 @@ async fn take(
         command
     } else {
         let mut command = client(archive, "pg_dump");
-        // Compressed by the repository: twice gains nothing.
+        // The repository compresses the dump.
         command.args(["--format=custom", "--compress=0"]);
         command.arg(format!("--dbname={}", conninfo(&of.database)));
         command
@@ -188,7 +187,7 @@ async fn take(
     };
     let said = tokio::spawn(async move {
         let mut said = String::new();
-        // What cannot be read is not told.
+        // A read error only loses part of the error message.
         let _ = errors.read_to_string(&mut said).await;
         said
     });
@@ -231,7 +230,7 @@ async fn all_databases(archive: &Archive) -> Result<Vec<String>, String> {
     }
 }
 
-/// One of the server's programs, as a client of it.
+/// Builds a command for a PostgreSQL client program that connects to the local server.
 pub(super) fn client(archive: &Archive, program: &str) -> Command {
     let socket: &PathBuf = &archive.config.socket;
     let mut command = archive.source.at_low_priority(program);
@@ -247,7 +246,7 @@ pub(super) fn client(archive: &Archive, program: &str) -> Command {
     command
 }
 
-/// A database by its name, whatever is in that.
+/// Returns a connection string for a database, whatever characters its name contains.
 pub(super) fn conninfo(database: &str) -> String {
     format!("dbname={}", pg_quote::conninfo_value(database))
 }

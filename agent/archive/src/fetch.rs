@@ -1,7 +1,9 @@
-//! WAL for this node's server: from the other nodes, or out of the repositories.
+//! Fetches WAL for this node's server from other nodes or from the repositories.
 //!
-//! What is fetched is kept in memory for a moment, with the segments that come next; a file that was not found is looked
-//! for again each time. Nothing of a timeline beyond the point where the cluster left it is ever given out.
+//! Fetched files and the prefetched following segments are cached in memory briefly. A miss is remembered for only a
+//! second.
+//!
+//! Invariant: WAL past the point where the cluster left a timeline is never served.
 
 use super::ArchiveConfig;
 use super::fetch_policy::{Chase, Course, WAIT};
@@ -22,23 +24,23 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How many bytes of the segments that come next are fetched ahead, and how many of them at most.
+/// Limits on the following segments that are prefetched.
 const AHEAD_BYTES: u64 = 64 << 20;
 const AHEAD_MOST: u64 = 4;
-/// How long a file that nobody has asked for is kept.
+/// How long a fetched file stays in the cache.
 const KEPT: Duration = Duration::from_secs(30);
-/// A file that nobody had is not looked for again sooner.
+/// How long a miss is remembered before the file is searched for again.
 const MISSED: Duration = Duration::from_secs(1);
-/// How often whoever waits looks whether the node still follows.
+/// How often a waiting request checks that the node still follows a primary.
 const LOOK: Duration = Duration::from_millis(25);
-/// How long one repository is asked before the next one is asked as well.
+/// How long to wait for one repository before also trying the next.
 const ALONE: Duration = Duration::from_secs(3);
-/// What a rewind may wait for a file.
+/// How long a rewind may wait for a file.
 const EXACT: Duration = Duration::from_secs(60);
-/// A segment that lies here whole and is asked for so often all the same cannot be used.
+/// If the server requests a complete local segment this many times in a row, the local copy is assumed to be unusable.
 const USELESS_AFTER: u32 = 3;
 
-/// Why a file was not given.
+/// The reason why a file was not served.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FetchError {
     #[error(transparent)]
@@ -59,18 +61,18 @@ pub(super) enum FetchError {
     GivenUp,
 }
 
-/// A file, or that nobody has it.
+/// The file's content, or `None` if it does not exist.
 type Outcome = Result<Option<Arc<Vec<u8>>>, Arc<FetchError>>;
 type Fetching = Shared<BoxFuture<'static, Outcome>>;
 
-/// What was fetched since the agent started.
+/// Fetch statistics since the agent started.
 #[derive(Debug, Default, Clone)]
 pub(super) struct FetchTally {
     pub from_peers: u64,
     pub from_repositories: u64,
-    /// The name, and when, ms since 1970.
+    /// The last file fetched, and the Unix time in milliseconds.
     pub last: Option<(String, u64)>,
-    /// The last trouble since then.
+    /// The last error since that fetch.
     pub error: String,
 }
 
@@ -84,15 +86,15 @@ pub(super) struct Fetcher {
     tally: Mutex<FetchTally>,
 }
 
-/// What lies ready, and what is known of whoever asks.
+/// The fetched and pending files, and the history of the server's requests.
 #[derive(Default)]
 struct Shelf {
-    /// Everything here was fetched under this epoch.
+    /// The epoch in which all entries were fetched.
     epoch: u64,
     files: BTreeMap<String, Fetching>,
     missed: BTreeMap<String, Instant>,
     chase: Chase,
-    /// The segment that was asked for last, and how often in a row.
+    /// The segment requested last, and how many times the request was repeated.
     repeated: Option<(Segment, u32)>,
 }
 
@@ -135,7 +137,7 @@ impl Fetcher {
         }
     }
 
-    /// For a standby, from memory: an error means that it shall go on by streaming.
+    /// Answers a standby's request from memory. An error makes the standby try streaming.
     pub(super) async fn follow(self: &Arc<Self>, name: WalName) -> Outcome {
         let sight = self.sight_of_follower()?;
         self.shelf().enter(sight.epoch);
@@ -148,19 +150,20 @@ impl Fetcher {
             },
             WalName::Partial(_) | WalName::Label(..) => Ok(None),
         };
-        // It may have pledged to another epoch meanwhile.
+        // The node may have pledged to another epoch meanwhile.
         self.sight_of_follower()?;
         outcome
     }
 
-    /// The server asks for one number after the other, takes the first without a file for the end, and follows the last one that it has
-    /// found. So it gets none before it can have all that lead to the cluster's timeline.
+    /// Serves a history file only once all that lead to the cluster's timeline are available. The server probes
+    /// consecutive numbers, stops at the first missing file, and follows the last one that it found.
     fn history_for_standby(self: &Arc<Self>, timeline: TimelineId, sight: &Sight) -> Outcome {
         let Some(line) = self.line_after(timeline, sight) else {
             return Err(Arc::new(FetchError::BeingFetched));
         };
         if line.end_of(timeline).is_none() {
-            // Free, or reserved by a grant that came to nothing: nobody may have a file of it.
+            // The number is unused, or was reserved by a grant without a promotion, so no file may exist. Serve a
+            // placeholder.
             return Ok(Some(Arc::new(TimelineHistory::OF_NOBODY.as_bytes().to_vec())));
         }
         let name = WalName::History(timeline);
@@ -170,7 +173,8 @@ impl Fetcher {
         })
     }
 
-    /// The history of the cluster's timeline, if it is here with those of all ancestors after `timeline`; has fetched what is not.
+    /// Returns the history of the cluster's timeline, if it and the histories of all ancestors after `timeline` are
+    /// available. Starts fetching any that are not.
     fn line_after(self: &Arc<Self>, timeline: TimelineId, sight: &Sight) -> Option<TimelineHistory> {
         let line = self.history_here(sight.timeline)?;
         let ancestors = line.switches.iter().map(|switch| switch.timeline);
@@ -180,7 +184,7 @@ impl Fetcher {
         (missing == 0).then_some(line)
     }
 
-    /// What this server has, or was fetched for it; else it is from now on.
+    /// Returns a history from `pg_wal` or the cache. Otherwise starts fetching it.
     fn history_here(self: &Arc<Self>, timeline: TimelineId) -> Option<TimelineHistory> {
         let name = WalName::History(timeline);
         let here = local::history(&self.config.data_dir, timeline).map(|(history, _)| history);
@@ -200,7 +204,7 @@ impl Fetcher {
             let course = shelf.chase.asked(segment, sight.epoch, Instant::now());
             (course, shelf.repeat(segment))
         };
-        // At a start the server asks for all WAL since its last checkpoint, which lies beside it.
+        // At startup the server requests all WAL since its last checkpoint, although it is already in `pg_wal`.
         if repeated < USELESS_AFTER && local::is_whole(&self.config.data_dir, name) {
             return Err(Arc::new(FetchError::StreamFirst));
         }
@@ -229,7 +233,7 @@ impl Fetcher {
         }
     }
 
-    /// For a rewind, which fails without the file.
+    /// Fetches a file for a rewind, which fails without it, and therefore waits.
     pub(super) async fn exactly(self: &Arc<Self>, name: WalName) -> Outcome {
         let sight = self.sight_of_follower()?;
         self.shelf().enter(sight.epoch);
@@ -243,7 +247,7 @@ impl Fetcher {
         }
     }
 
-    /// What lies ready, if it does.
+    /// Returns the result of a completed fetch, if it is cached.
     fn at_hand(&self, name: WalName) -> Option<Outcome> {
         self.shelf().files.get(&name.to_string())?.peek().cloned()
     }
@@ -261,7 +265,7 @@ impl Fetcher {
         }
     }
 
-    /// The server has `segment` of that many bytes now: the next ones are fetched ahead, older ones let go.
+    /// Records that `segment` was served, evicts older files, and prefetches the following segments.
     fn served(self: &Arc<Self>, segment: Segment, bytes: u64) {
         let number = segment.number(bytes);
         let ahead = (AHEAD_BYTES / bytes).clamp(1, AHEAD_MOST);
@@ -271,7 +275,7 @@ impl Fetcher {
         {
             let mut shelf = self.shelf();
             shelf.chase.served(segment, Instant::now());
-            // The server asks for the last one again when its recovery comes to an end there.
+            // Keep the served segment, because the server requests it again if recovery ends in it.
             let wanted: Vec<String> = std::iter::once(WalName::Segment(segment))
                 .chain(next.iter().copied())
                 .map(|name| name.to_string())
@@ -283,7 +287,8 @@ impl Fetcher {
         }
     }
 
-    /// Looks for a file beside whoever asks, unless that is under way; `None` if it was looked for just now, in vain.
+    /// Starts fetching a file in the background, or joins the running fetch. Returns `None` if a recent search for it
+    /// failed.
     fn begin(self: &Arc<Self>, name: WalName) -> Option<Fetching> {
         let key = name.to_string();
         let mut shelf = self.shelf();
@@ -348,7 +353,8 @@ impl Fetcher {
         }
     }
 
-    /// From a peer, or else from a repository. `None` only if every repository is known not to have it.
+    /// Fetches a file from a peer, or else from a repository. Returns `None` only if it is past a fork or no repository
+    /// has it.
     async fn fetch(self: Arc<Self>, name: WalName) -> Result<Option<Arc<Vec<u8>>>, FetchError> {
         let (system_id, _) = self.source.identity().ok_or(FetchError::NoIdentity)?;
         let line = Line::new(&self.config.cluster, system_id);
@@ -382,7 +388,7 @@ impl Fetcher {
         }
     }
 
-    /// From the first repository that has it whole. One that does not answer for a while is not waited for alone.
+    /// Fetches a file from the first repository that has it intact. If one is slow, the next is tried concurrently.
     async fn ask_repositories(
         &self,
         repositories: &[Repository],
@@ -426,7 +432,7 @@ impl Fetcher {
         }
     }
 
-    /// Mends what others lack, or have damaged, beside whoever asked.
+    /// Repairs the segment in the background in the repositories where it is missing or damaged.
     fn mend(&self, without: &[Repository], source: &Repository, line: &Line, name: WalName) {
         let WalName::Segment(segment) = name else { return };
         for repository in without {
@@ -446,7 +452,8 @@ impl Fetcher {
         }
     }
 
-    /// What is known of the timelines that were reserved after `segment`'s: of this node, of another, of a repository.
+    /// Collects the histories of the timelines reserved after that of `segment`, from this node, its peers or a
+    /// repository.
     async fn later_histories(
         &self,
         segment: Segment,
@@ -483,7 +490,7 @@ impl Fetcher {
     }
 }
 
-/// A file out of one repository; that it is what its name says, and not only what was written under it.
+/// Reads a file from one repository, and checks that its content matches its name.
 async fn get<'a>(
     repository: &'a Repository,
     line: &Line,
@@ -499,7 +506,7 @@ async fn get<'a>(
 }
 
 impl Shelf {
-    /// What was fetched under an earlier epoch may lie beyond the fork of this one.
+    /// Clears the cache in a new epoch, because earlier files may be past that epoch's fork.
     fn enter(&mut self, epoch: u64) {
         if self.epoch != epoch {
             *self = Shelf {

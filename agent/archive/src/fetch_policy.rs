@@ -1,44 +1,45 @@
-//! When a standby that asks for WAL is helped, and when it is sent back to stream. Pure: time is an argument.
+//! Decides whether a standby that requests WAL is served from the archive or sent back to streaming. This module is
+//! pure; the time is an argument.
 //!
-//! A server that runs its `restore_command` does nothing else: it neither connects to its primary nor takes up a promotion.
-//! After a failover every standby asks for its next segment several times before its stream is back, so an answer must not
-//! depend on a store. Only one that goes on asking, because its primary has that WAL no more, is served from the archive.
+//! While a server runs its `restore_command`, it can neither connect to its primary nor be promoted. After a failover,
+//! every standby requests its next segment several times before its stream resumes, so the reply must not depend on a
+//! store. Only a standby that keeps asking, because its primary has removed that WAL, is served from the archive.
 
 use repository::Segment;
 use std::time::{Duration, Instant};
 
-/// For how long a standby that has lost its stream is only told to stream.
+/// How long a standby that has lost its stream is only sent back to streaming.
 const STREAM_FIRST: Duration = Duration::from_secs(1);
-/// A pause in its questions after which it must have been streaming.
+/// A pause of this length between requests means that the standby was streaming.
 const STREAMED: Duration = Duration::from_secs(2);
-/// For how long after a segment that was served the next one counts as part of the same chase.
+/// For this long after a segment was served, a request for it or a later one counts as the same catch-up.
 const CHASES: Duration = Duration::from_secs(30);
-/// How long a standby that is being served may wait for its next segment: to go back to streaming costs it more.
+/// How long a standby that is catching up may wait for its next segment. Falling back to streaming would cost it more.
 pub(super) const WAIT: Duration = Duration::from_millis(500);
 
-/// What to do about a question.
+/// The response to a request for a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Course {
-    /// Say at once that it must stream; look for nothing.
+    /// Send the standby back to streaming immediately.
     Stream,
-    /// Say at once that it must stream, and look for the segment meanwhile.
+    /// Send the standby back to streaming immediately, and fetch the segment in the background.
     Look,
-    /// Look for it, and wait for a moment.
+    /// Fetch the segment, and wait for it briefly.
     Serve,
 }
 
-/// What is remembered of a standby's questions.
+/// The history of a standby's requests.
 #[derive(Debug, Default)]
 pub(super) struct Chase {
     epoch: u64,
-    /// Since when it has been asking.
+    /// When the current series of requests began.
     since: Option<Instant>,
     last: Option<Instant>,
     served: Option<(Segment, Instant)>,
 }
 
 impl Chase {
-    /// It asks for `segment`, in `epoch`.
+    /// Records a request for `segment` in `epoch`, and returns the response.
     pub(super) fn asked(&mut self, segment: Segment, epoch: u64, now: Instant) -> Course {
         let interrupted = self.last.is_none_or(|last| now.duration_since(last) > STREAMED);
         if self.epoch != epoch || (interrupted && !self.is_chasing(segment, now)) {
@@ -60,17 +61,17 @@ impl Chase {
         }
     }
 
-    /// It was given `segment`.
+    /// Records that `segment` was served.
     pub(super) fn served(&mut self, segment: Segment, now: Instant) {
         self.served = Some((segment, now));
     }
 
-    /// Nobody has `segment`: it has caught up with the archive.
+    /// Records that a requested segment does not exist, so the standby has caught up with the archive.
     pub(super) fn ended(&mut self) {
         self.served = None;
     }
 
-    /// Whether `segment` is the one that was served last, or a later one.
+    /// Returns whether `segment` is a recently served segment or a later one.
     fn is_chasing(&self, segment: Segment, now: Instant) -> bool {
         self.served
             .is_some_and(|(served, at)| segment >= served && now.duration_since(at) < CHASES)
@@ -94,10 +95,10 @@ mod tests {
         assert_eq!(chase.asked(segment(7), 3, at(0)), Course::Stream);
         assert_eq!(chase.asked(segment(7), 3, at(900)), Course::Stream);
         assert_eq!(chase.asked(segment(7), 3, at(1_100)), Course::Look);
-        // It streamed for a while, and loses its stream again.
+        // The standby streamed for a while, and loses its stream again.
         assert_eq!(chase.asked(segment(9), 3, at(60_000)), Course::Stream);
         assert_eq!(chase.asked(segment(9), 3, at(61_100)), Course::Look);
-        // A failover: everything begins anew.
+        // A failover resets the state.
         assert_eq!(chase.asked(segment(9), 4, at(61_200)), Course::Stream);
     }
 
@@ -109,7 +110,7 @@ mod tests {
         chase.asked(segment(7), 3, at(0));
         assert_eq!(chase.asked(segment(7), 3, at(1_100)), Course::Look);
         chase.served(segment(7), at(1_200));
-        // Replaying a segment may take longer than a pause that means streaming.
+        // Replaying a segment may take longer than the pause that indicates streaming.
         assert_eq!(chase.asked(segment(8), 3, at(9_000)), Course::Serve);
         chase.served(segment(8), at(9_000));
         assert_eq!(chase.asked(segment(9), 3, at(9_100)), Course::Serve);

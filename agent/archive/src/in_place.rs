@@ -1,4 +1,4 @@
-//! A restore of the whole cluster in place: the way to its target, and what `pgctl` orders.
+//! Plans an in-place restore of the whole cluster, and handles the requests of `pgctl restore --in-place`.
 
 use super::Archive;
 use agent_core::cluster::{ClusterState, Command, RestoreAct, RestorePoint, RestoreTarget};
@@ -19,13 +19,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Code, Status};
 
-/// How long an order may take to be committed.
+/// How long to wait for a restore command to be committed.
 const PROPOSAL: Duration = Duration::from_secs(10);
-/// Room beside the files of the backup, bytes: WAL that is replayed.
+/// The space reserved for replayed WAL, in addition to the backup's files.
 const SPARE: u64 = 256 << 20;
 
 impl Archive {
-    /// By the first repository that has a way.
+    /// Plans the restore with the first repository that can reach the target.
     pub(super) async fn plan_in_place(
         &self,
         of: SystemId,
@@ -58,7 +58,7 @@ impl Archive {
         self.recovering.set(order)
     }
 
-    /// Where this node has a tablespace.
+    /// Maps a tablespace to its location on this node.
     fn placed(&self, space: &Tablespace) -> Placed {
         let location: PathBuf = space.location.components().collect();
         let here = self.config.tablespace_map.get(&location);
@@ -70,7 +70,7 @@ impl Archive {
         }
     }
 
-    /// The old data stay beside what is restored.
+    /// Checks the free space. The old data is kept alongside the restored data.
     fn check_room(&self, way: &Way) -> Result<(), String> {
         let place = self.config.data_dir.parent().unwrap_or(Path::new("/"));
         let needed = with_a_fifth(way.planned.bytes).saturating_add(SPARE);
@@ -119,17 +119,18 @@ impl Requested {
     }
 }
 
-/// A way to the target, and where the tablespaces go.
+/// A plan for reaching the target, with the tablespace locations on this node.
 pub(super) struct Way {
     pub planned: PlannedRestore,
     target: RestoreTarget,
     places: Vec<Placed>,
 }
 
-/// What one repository has for it.
+/// The plan that one repository yields.
 struct Found {
     planned: PlannedRestore,
-    /// The target, with what was found out by reading WAL: that is not done again while the cluster stands still.
+    /// The target, with the results of the WAL search filled in, so that the search is not repeated while the cluster
+    /// is down.
     target: RestoreTarget,
     tablespaces: Vec<Tablespace>,
 }
@@ -152,7 +153,7 @@ fn with_a_fifth(bytes: u64) -> u64 {
     bytes.saturating_add(bytes / 5)
 }
 
-/// On the volume of `place`.
+/// Returns the free space on the volume of `place`.
 pub(super) fn free_bytes(place: &Path) -> Result<u64, String> {
     let failed = |error| format!("{}: {error}", place.display());
     let volume = nix::sys::statvfs::statvfs(place).map_err(failed)?;
@@ -194,7 +195,7 @@ async fn plan_with(
         ));
     }
     let order = RecoveryOrder::of(&planned, repository, line, &there);
-    // A drill's report that cannot be read is no reason not to restore.
+    // An unreadable drill result must not prevent the restore.
     let pace = pace(repository, line).await.ok().flatten();
     let all = tablespaces.iter().fold(bytes, |sum, space| sum + space.bytes);
     let forecast = Forecast::of(&planned, entry, all, &there, pace.as_ref());
@@ -248,7 +249,7 @@ async fn plan_with(
     })
 }
 
-/// It stops at the target and waits there; only the cluster's own promotion takes it further.
+/// Returns the recovery settings. The server pauses at the target, and only the cluster's promotion takes it further.
 fn settings(target: &RestoreTarget, planned: &Plan, there: &Inventory) -> Vec<(String, String)> {
     let inclusive = if target.exclusive { "off" } else { "on" };
     let all = [
@@ -323,7 +324,7 @@ fn target_of(wire: Option<RestoreClusterTarget>) -> Result<Requested, Status> {
         }
         "lsn" => RestorePoint::Lsn(wire.value.parse().map_err(|_| odd())?),
         "xid" => RestorePoint::Xid(wire.value.parse().map_err(|_| odd())?),
-        // It becomes a setting; the server takes 63 bytes.
+        // The name becomes a setting, and the server accepts at most 63 bytes.
         "name" if (1..64).contains(&wire.value.len()) && !wire.value.contains(['\n', '\0']) => {
             RestorePoint::Name(wire.value.clone())
         }
@@ -363,9 +364,9 @@ fn show(target: &RestoreTarget) -> String {
     }
 }
 
-/// How the restore stands, and how the last one ended.
+/// Returns the state of the running restore, and the outcome of the last one.
 fn status(consensus: &dyn Consensus) -> RestoreClusterReply {
-    // The index first: a state that is read afterwards can only be newer.
+    // Read the index first, so that the state is at least as new.
     let applied_index = consensus.applied_index();
     let state = consensus.state();
     let last = state.restores.past.last();
@@ -406,7 +407,7 @@ fn status(consensus: &dyn Consensus) -> RestoreClusterReply {
     reply
 }
 
-/// Carries out what `pgctl` asks; `preview` and `begin` are asked of the node that restores.
+/// Executes a restore request from `pgctl`. `preview` and `begin` must be sent to the node that will restore.
 pub(super) async fn answer(
     archive: Option<&Arc<Archive>>,
     consensus: &Arc<dyn Consensus>,
@@ -488,7 +489,7 @@ pub(super) async fn answer(
     })
 }
 
-/// Whether it can be done, before anything is stopped.
+/// Checks that the restore is possible before anything is stopped, and returns its plan.
 async fn check(
     archive: Option<&Arc<Archive>>,
     state: &ClusterState,
@@ -572,7 +573,7 @@ mod tests {
         assert_eq!(
             (latest.backup, latest.timeline),
             (None, None),
-            "nothing means nothing"
+            "empty fields mean no choice"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! What an incremental backup begins with.
+//! Decides whether a backup is incremental, and chooses its parent.
 
 use agent_core::pg::{TimelineHistory, TimelineId};
 use repository::{
@@ -7,34 +7,34 @@ use repository::{
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What a standby takes to replay the primary's checkpoint, as a rule.
+/// The typical time for a standby to replay the primary's checkpoint.
 pub(super) const REPLAY: Duration = Duration::from_secs(1);
 /// A last resort. The primary reports a stalled checkpoint, and keepalives detect a lost primary.
 pub(super) const CHECKPOINT_WITHIN: Duration = Duration::from_secs(86_400);
 
-/// What is copied.
+/// Whether a backup is full or incremental.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Extent {
-    /// Everything; why, where an increment could have been expected.
+    /// A full backup, with the reason if an incremental one was expected.
     Full(Option<&'static str>),
-    /// What has changed since the newest backup, unless that has so many in its chain already.
+    /// The changes since the newest backup, unless its chain already has `chain_max` backups.
     Changes { chain_max: usize },
 }
 
-/// What a backup by the schedule copies. `ordered`: it is to get over a hole, or somebody wants one now. `failed`: an earlier attempt
-/// for the same time has.
+/// Returns the scope of a scheduled backup. `ordered` means that it was requested, by an operator or to cover a gap.
+/// `failed` means that an earlier attempt for the same due time failed.
 pub(super) fn scheduled(full_every: u32, ordered: bool, failed: bool) -> Extent {
     match usize::try_from(full_every) {
         Ok(0 | 1) | Err(_) => Extent::Full(None),
         Ok(_) if ordered => Extent::Full(Some("explicitly requested")),
-        // Whatever was in the way of an increment might be again.
+        // The cause of the failure might affect another incremental backup too.
         Ok(_) if failed => Extent::Full(Some("the previous attempt failed")),
         Ok(chain_max) => Extent::Changes { chain_max },
     }
 }
 
-/// The chain of the newest backup that can be a parent in every repository, oldest first; or why there is none.
-/// `history` is that of `timeline`, which the repositories may not have yet.
+/// Returns the chain of the newest backup that can be a parent in every repository, oldest first, or the reason why
+/// there is none. `history` is that of `timeline`, which the repositories may not have yet.
 pub(super) async fn base(
     repositories: &[Repository],
     line: &Line,

@@ -1,4 +1,5 @@
-//! The ids of the repositories that this node has used, so that an empty directory where one was mounted is not taken for it.
+//! Persists the IDs of the repositories that this node has used, so that an empty mount point is not mistaken for one
+//! of them.
 
 use agent_ports::durable;
 use repository::Error;
@@ -21,10 +22,10 @@ impl KnownIds {
         }
     }
 
-    /// By name. None if the agent's state directory is new: then each repository is taken as it is.
+    /// Returns the IDs by repository name. With a new state directory there are none, so any repository is accepted.
     ///
     /// # Errors
-    /// The file cannot be read, or is damaged.
+    /// Fails if the file cannot be read or is damaged.
     pub(super) fn all(&self) -> Result<BTreeMap<String, String>, Error> {
         let failed = |source| self.failed("read", source);
         match std::fs::read(&self.path) {
@@ -39,10 +40,10 @@ impl KnownIds {
         }
     }
 
-    /// Keeps one more.
+    /// Durably records the ID of a repository.
     ///
     /// # Errors
-    /// As [`KnownIds::all`]; or the file cannot be written.
+    /// Fails if the file cannot be read or written.
     pub(super) fn add(&self, name: &str, id: &str) -> Result<(), Error> {
         let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let mut known = self.all()?;

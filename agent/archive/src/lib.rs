@@ -88,54 +88,54 @@ use std::sync::Arc;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Semaphore, watch};
 
-/// Threads for files and for compressing.
+/// Blocking threads for file I/O and compression.
 const THREADS: usize = 6;
-/// Threads that each directory can keep if its file system hangs.
+/// Extra threads for each directory repository, which a hung file system can block.
 const THREADS_FOR_A_DIRECTORY: usize = 5;
-/// Files that are given to other nodes at once.
+/// The maximum number of files sent to other nodes concurrently.
 const GIFTS: usize = 2;
 
-/// What the archive is told once.
+/// The static configuration of the archive.
 #[derive(Debug, Clone)]
 pub struct ArchiveConfig {
     pub cluster: String,
     /// This node's name.
     pub node: String,
     pub data_dir: PathBuf,
-    /// Where this node has tablespaces that are elsewhere on other nodes.
+    /// Maps tablespace locations on other nodes to their locations on this node.
     pub tablespace_map: BTreeMap<PathBuf, PathBuf>,
-    /// Where the agent keeps its own files.
+    /// The agent's state directory.
     pub state_dir: PathBuf,
-    /// Where `pgctl-wal` asks.
+    /// The Unix socket that `pgctl-wal` connects to.
     pub socket: PathBuf,
-    /// Who the server runs as: user and group.
+    /// The user and group IDs of the server.
     pub owner: (u32, u32),
     pub repositories: Vec<RepositoryConfig>,
-    /// How the other agents are reached.
+    /// Opens connections to the other agents.
     pub connector: Connector,
 }
 
-/// The archive of this node.
+/// The WAL archiving and backup subsystem of this node.
 pub struct Archive {
     config: ArchiveConfig,
     source: Arc<dyn BackupSource>,
     pusher: Arc<Pusher>,
     fetcher: Arc<Fetcher>,
-    /// How many files are given to other nodes at once: each is held in memory.
+    /// Limits concurrent transfers to other nodes, because each file is held in memory.
     gifts: Arc<Semaphore>,
     doors: Arc<Doors>,
     sight: Arc<dyn Fn() -> Sight + Send + Sync>,
     backups: backups::Desk,
-    /// One dump by several connections at a time.
+    /// Allows one parallel dump at a time.
     dumping: tokio::sync::Mutex<()>,
-    /// One drill at a time.
+    /// Allows one restore drill at a time.
     drilling: Arc<tokio::sync::Mutex<()>>,
     recovering: Arc<Recovering>,
     reports: watch::Sender<ArchiveReport>,
     runtime: OwnRuntime,
 }
 
-/// Compressing and a slow store must not take threads from what keeps the lease.
+/// A separate runtime, so that compression and slow stores cannot starve the rest of the agent.
 struct OwnRuntime(Option<Runtime>);
 
 impl OwnRuntime {
@@ -147,17 +147,17 @@ impl OwnRuntime {
 impl Drop for OwnRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
-            // A store that hangs must not keep the agent from ending.
+            // A hung store must not prevent the agent from exiting.
             runtime.shutdown_background();
         }
     }
 }
 
 impl Archive {
-    /// Starts to answer `pgctl-wal`.
+    /// Starts the archive's runtime and serves `pgctl-wal`.
     ///
     /// # Errors
-    /// No threads are to be had.
+    /// Fails if the runtime cannot be created.
     pub fn start(
         config: ArchiveConfig,
         source: Arc<dyn BackupSource>,
@@ -182,7 +182,7 @@ impl Archive {
         });
         runtime.spawn_blocking(move || {
             let _turn = turn.blocking_lock();
-            // Of an agent that was killed in the middle of a drill.
+            // Clean up after an agent that was killed during a drill.
             if let Err(error) = scratch::clear(&left) {
                 tracing::warn!(
                     error,
@@ -228,14 +228,14 @@ impl Archive {
         }))
     }
 
-    /// The database's line, by what its data directory says.
+    /// Returns the repository incarnation, from the data directory's system identifier.
     fn line(&self) -> Result<Line, String> {
         let identity = self.source.identity();
         let (system_id, _) = identity.ok_or("could not read the data directory")?;
         Ok(Line::new(&self.config.cluster, system_id))
     }
 
-    /// The line, and every repository; all or none.
+    /// Returns the incarnation and all repositories. Fails if any repository is unavailable.
     async fn all_repositories(&self) -> Result<(Line, Vec<Repository>), String> {
         let line = self.line()?;
         let repositories = self.doors.plain(&line).await;
@@ -250,8 +250,8 @@ impl Archive {
         self.pusher.tally().damaged
     }
 
-    /// Takes up what the cluster gives this node to do, and tells of the archive. To be called once. `incarnation`: of this
-    /// start of the agent.
+    /// Starts the tasks that run scheduled jobs and report on the archive. Call it once. `incarnation` is the number of
+    /// this agent start.
     pub fn take_duties(
         self: &Arc<Self>,
         consensus: &Arc<dyn Consensus>,

@@ -1,24 +1,25 @@
-//! WAL that lies in this node's own `pg_wal`.
+//! Reads WAL files from this node's `pg_wal`.
 
 use agent_core::pg::{SystemId, TimelineHistory, TimelineId};
 use repository::{WalFileContent, WalName};
 use std::path::{Path, PathBuf};
 
-/// Whether the server itself counts this segment as whole: it has marked it for archiving, or as archived. A file of that
-/// name alone says nothing, because the server renames old files ahead of their use.
+/// Returns whether the server has marked the segment as complete with a `.ready` or `.done` file. The file's existence
+/// proves nothing, because the server recycles old segments under future names.
 pub(super) fn is_whole(data_dir: &Path, name: WalName) -> bool {
     let marked = |ending: &str| data_dir.join(format!("pg_wal/archive_status/{name}.{ending}"));
     place(data_dir, name).is_file() && (marked("ready").is_file() || marked("done").is_file())
 }
 
-/// The history of a timeline, as it lies here, and as its text.
+/// Returns a timeline's local history, both parsed and as raw bytes.
 pub(super) fn history(data_dir: &Path, timeline: TimelineId) -> Option<(TimelineHistory, Vec<u8>)> {
     let content = os_account::read(place(data_dir, WalName::History(timeline))).ok()?;
     let history = TimelineHistory::parse(timeline, &String::from_utf8_lossy(&content))?;
     Some((history, content))
 }
 
-/// A whole segment or a history for another node, with the hash of its content; `None` where this one cannot vouch for it.
+/// Reads a complete segment or a history file for another node, with its hash. Returns `None` unless the content is
+/// known to be valid.
 pub(super) fn to_give(data_dir: &Path, name: WalName, system_id: SystemId) -> Option<(Vec<u8>, String)> {
     let content = match name {
         WalName::History(timeline) => history(data_dir, timeline)?.1,
@@ -28,7 +29,7 @@ pub(super) fn to_give(data_dir: &Path, name: WalName, system_id: SystemId) -> Op
         WalName::Segment(_) | WalName::Partial(_) | WalName::Label(..) => return None,
     };
     let checked = WalFileContent::check(name, system_id, content.clone()).ok()?;
-    // A segment may have been renamed to a later name while it was read.
+    // The segment may have been recycled while it was being read.
     let still = !matches!(name, WalName::Segment(_)) || is_whole(data_dir, name);
     still.then(|| (content, checked.hash().to_owned()))
 }
@@ -50,7 +51,7 @@ mod tests {
         let name = WalName::parse("000000010000000000000004").expect("a name");
         assert!(!is_whole(folder.path(), name), "it is not there");
         fs::write(place(folder.path(), name), "recycled").expect("a file");
-        assert!(!is_whole(folder.path(), name), "nothing says that it was written");
+        assert!(!is_whole(folder.path(), name), "there is no status file");
         fs::write(status.join(format!("{name}.done")), "").expect("a mark");
         assert!(is_whole(folder.path(), name));
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Scheduled work on the repositories alone: retention, and reading a share of them.
+//! The scheduled jobs that involve only the repositories: retention and sampled verification.
 
 use super::Archive;
 use agent_core::units::Size;
@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 const DAY_MS: i64 = 86_400_000;
 
-/// What reading came to.
+/// The outcome of a scheduled verification, with its summary.
 pub(super) enum Read {
     Whole(String),
-    /// Something is wrong, and no repository has it as it should be.
+    /// Some objects are defective, and no repository has an intact copy.
     Wrong(String),
 }
 
-/// Carries every repository's retention out; says what went.
+/// Applies every repository's retention policy, and returns a summary.
 pub(super) async fn expire_all(archive: Arc<Archive>) -> Result<String, String> {
     let (line, repositories, mut trouble) = opened(&archive).await?;
     let under_way = (archive.sight)().under_way;
@@ -72,7 +72,7 @@ fn in_words(done: &Expiry) -> String {
     text
 }
 
-/// Reads a share of every repository, today's part, and mends what another repository has whole.
+/// Verifies today's sample of every repository, and repairs what another repository has intact.
 pub(super) async fn verify_share(archive: Arc<Archive>, percent: u32) -> Result<Read, String> {
     let (line, repositories, mut trouble) = opened(&archive).await?;
     let share = (percent < 100).then(|| Share {
@@ -112,14 +112,14 @@ pub(super) async fn verify_share(archive: Arc<Archive>, percent: u32) -> Result<
         said.push(text);
     }
     if wrong {
-        // What is damaged is not to be hidden by what could not be read.
+        // An error from one repository must not hide damage in another.
         said.extend(trouble.map(|error| error.to_string()));
         return Ok(Read::Wrong(said.join("; ")));
     }
     ended(said, trouble).map(Read::Whole)
 }
 
-/// What was done, and what could not be.
+/// Joins the messages and the error, if any. The result is `Err` if there was an error.
 fn ended(mut said: Vec<String>, trouble: Option<Error>) -> Result<String, String> {
     let failed = trouble.is_some();
     said.extend(trouble.map(|error| error.to_string()));
@@ -150,7 +150,7 @@ async fn look(
     Ok(verified)
 }
 
-/// The repositories that can be used, and why another one cannot.
+/// Returns the usable repositories, and the error of an unusable one, if any.
 async fn opened(archive: &Archive) -> Result<(Line, Vec<Repository>, Option<Error>), String> {
     let line = archive.line()?;
     let (usable, trouble) = archive.doors.usable(&line).await;

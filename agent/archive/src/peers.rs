@@ -1,4 +1,4 @@
-//! WAL of the other nodes, from agent to agent: nearer than any store, and what is not archived yet is there too.
+//! Fetches WAL from the other agents. They are closer than any store, and also have WAL that is not archived yet.
 
 use super::sight::Sight;
 use agent_core::pg::SystemId;
@@ -14,14 +14,14 @@ use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
 const CONNECT: Duration = Duration::from_millis(500);
-/// How long one peer may take for one file.
+/// The time that one peer may take to send one file.
 const GIVE: Duration = Duration::from_secs(10);
-/// For how long one that did not answer is not asked.
+/// How long a peer is skipped after a failed request.
 const REST: Duration = Duration::from_secs(10);
-/// The longest file that is taken: the largest segment there is.
+/// The maximum file size accepted, which is the largest possible segment size.
 const LENGTH_MAX: u64 = 1 << 30;
 
-/// The agents of the other nodes.
+/// Connections to the agents of the other nodes.
 pub(super) struct Peers {
     connector: Connector,
     channels: Mutex<BTreeMap<String, Channel>>,
@@ -29,7 +29,6 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    /// Nobody has been asked yet; `connector` will open the connections.
     pub(super) fn new(connector: Connector) -> Peers {
         Peers {
             connector,
@@ -38,7 +37,7 @@ impl Peers {
         }
     }
 
-    /// The file from the first peer that has it; `None` if none gave it, which does not mean that none has it.
+    /// Returns the file from the first peer that has it. `None` does not prove that no peer has it.
     pub(super) async fn fetch(&self, sight: &Sight, name: WalName, system_id: SystemId) -> Option<Vec<u8>> {
         for peer in &sight.peers {
             if self.is_silent(peer) {
@@ -55,7 +54,7 @@ impl Peers {
         None
     }
 
-    /// Whether a reachable peer is writing backup `id`.
+    /// Returns whether a reachable peer is writing backup `id`.
     pub(super) async fn is_writing(&self, sight: &Sight, id: &str) -> bool {
         let asked = sight.peers.iter().map(|peer| async move {
             let mut client = ArchiveClient::new(self.channel(peer).ok()?);
@@ -81,7 +80,7 @@ impl Peers {
         let said = |status: tonic::Status| status.message().to_owned();
         let mut pieces = match ArchiveClient::new(channel).fetch_wal(request).await {
             Ok(reply) => reply.into_inner(),
-            // It does not have it, is of an older version, or archives nothing.
+            // The peer lacks the file, runs an older version, or does not archive.
             Err(status)
                 if matches!(
                     status.code(),

@@ -1,22 +1,23 @@
-//! Whether WAL belongs to the cluster's line, or lies beyond the point where the cluster left its timeline.
+//! Determines whether a segment is in the cluster's timeline history, or past the point where the cluster left its
+//! timeline.
 //!
-//! An old primary may have written WAL that no other node received. It must not get under the names that everybody reads:
-//! a node that has not seen the new timeline's history yet could replay it.
+//! An old primary may have written WAL that no other node received. It must not be archived under the regular names,
+//! because a node that has not seen the new timeline's history yet could replay it.
 
 use super::sight::Sight;
 use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
 
-/// Where a segment belongs.
+/// The relation of a segment to the cluster's timeline history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Placement {
     OnTheLine,
-    /// Beyond the fork: it is kept, and apart.
+    /// The segment is past the fork, and is archived separately.
     Diverged,
-    /// A later timeline was reserved, and where it begins is not known yet: ask again.
+    /// A later timeline was reserved, but its fork position is not known yet. Retry later.
     NotKnownYet,
 }
 
-/// Where the segment of `timeline` that ends at `end` belongs. `history` gives what is known of a later timeline.
+/// Classifies the segment of `timeline` that ends at `end`. `history` looks up the history of a later timeline.
 pub(super) fn placement(
     timeline: TimelineId,
     end: Lsn,
@@ -30,14 +31,15 @@ pub(super) fn placement(
         .filter(|(granted, _)| *granted > timeline);
     let mut unknown_from = None;
     for (granted, stood) in later {
-        // A number that was skipped has a history without content; one that was never used has none.
+        // A skipped timeline number has an empty history file. One that was never used has none.
         let known = history(*granted).filter(|history| !history.switches.is_empty());
         let Some(history) = known else {
             unknown_from = Some(unknown_from.map_or(*stood, |earlier: Lsn| earlier.min(*stood)));
             continue;
         };
         return match history.end_of(timeline) {
-            // The segment in which the fork lies is on the new timeline as well, which begins with a copy of it.
+            // The segment that contains the fork counts as diverged. The new timeline begins with a copy of its valid
+            // part.
             Some(fork) if end <= fork => Placement::OnTheLine,
             _ => Placement::Diverged,
         };

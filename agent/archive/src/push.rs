@@ -1,4 +1,5 @@
-//! One file into every repository, while those that come next are under way already.
+//! Archives WAL files into every repository. While the server waits for one file, the following ones are already being
+//! archived.
 
 use super::ArchiveConfig;
 use super::counters::{PushError, Tally};
@@ -23,17 +24,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 use tokio::sync::watch;
 
-/// How many files beside the one that was asked for are under way at once.
+/// The number of files that are archived ahead of the requested one.
 const AHEAD: usize = 3;
 /// How long a standby lets the primary archive a segment first.
 const GRACE: Duration = Duration::from_secs(3);
 const GRACE_POLL: Duration = Duration::from_millis(250);
-/// What a push may take while so much waits that the oldest may be given up.
+/// The timeout of a push while the backlog exceeds its limit, after which the segment may be discarded.
 const OVER_THE_LIMIT: Duration = Duration::from_secs(20);
-/// What a push may take while the server shuts down, which waits for it.
+/// The timeout of a push while the server is shutting down and waiting for it.
 const IN_A_HURRY: Duration = Duration::from_secs(1);
 
-/// Archives what it is asked for.
+/// Archives the files that the server requests.
 pub(super) struct Pusher {
     pub config: ArchiveConfig,
     pub source: Arc<dyn BackupSource>,
@@ -41,26 +42,26 @@ pub(super) struct Pusher {
     pub sight: Arc<dyn Fn() -> Sight + Send + Sync>,
     ahead: Mutex<BTreeMap<String, Ahead>>,
     tally: Mutex<Tally>,
-    /// The primary has archived lately, so that it pays to let it go first.
+    /// Whether the primary has archived recently, which makes it worthwhile to let it go first.
     patient: AtomicBool,
     ledger: Ledger,
     backlog: Mutex<Backlog>,
-    /// Memory of segments that are archived, for the next ones: to get it anew each time is a tenth of the work. There is none
-    /// while nothing waits.
+    /// Segment buffers for reuse, because allocating one is a tenth of the work. They are freed when the backlog is
+    /// empty.
     spare: Mutex<Vec<Vec<u8>>>,
-    /// What was brought to all repositories but those that do not take anything now.
+    /// The waiting files that are archived in all repositories except the failing ones.
     carried: Mutex<BTreeSet<String>>,
     carrying: AtomicBool,
-    /// Counts what was archived.
+    /// The number of files archived.
     archived: watch::Sender<u64>,
 }
 
 type Outcome = Result<Stored, Arc<PushError>>;
 type Pushing = Shared<BoxFuture<'static, Outcome>>;
 
-/// A file that nobody has asked for yet.
+/// A push that was started before the server requested it.
 struct Ahead {
-    /// Length, inode and time of change of what is being archived.
+    /// The file's size, inode and modification time when the push started.
     stamp: Option<(u64, u64, i64)>,
     pushing: Pushing,
 }
@@ -93,7 +94,7 @@ impl Pusher {
         &self.ledger
     }
 
-    /// Changes whenever this node has archived something.
+    /// Returns a channel that changes whenever this node has archived a file.
     pub(super) fn archived(&self) -> watch::Receiver<u64> {
         self.archived.subscribe()
     }
@@ -130,7 +131,7 @@ impl Pusher {
         self.spare.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Archives the file that the server names `path`. Comes back when it is durable everywhere.
+    /// Archives the file at `path`, as the server names it. Returns once it is durable in every repository.
     pub(super) async fn push(self: &Arc<Self>, path: &str) -> Result<(), Arc<PushError>> {
         let name = Path::new(path).file_name().and_then(|name| name.to_str());
         let name = name.and_then(WalName::parse);
@@ -220,15 +221,15 @@ impl Pusher {
         }
     }
 
-    /// Whether more waits than the cluster's settings allow.
+    /// Returns whether the waiting segments exceed `wal_queue_max_bytes`.
     fn too_much_waits(&self, segments: usize) -> bool {
         let most = (self.sight)().queue_max;
         let bytes = self.source.segment_bytes().unwrap_or(0);
         most > 0 && (segments as u64).saturating_mul(bytes) > most
     }
 
-    /// Lets go of a segment that cannot be archived; whether it does. Only what a store does not take: what is not right
-    /// about the file itself, a person has to look at.
+    /// Discards a segment that could not be archived, and returns whether it did. Only store failures qualify; a
+    /// problem with the file itself needs an operator.
     async fn give_up(self: &Arc<Self>, name: WalName, error: &PushError) -> bool {
         let late = matches!(error, PushError::Late(_)) || error.broken_repository().is_some();
         if !late || !matches!(name, WalName::Segment(_)) {
@@ -254,8 +255,8 @@ impl Pusher {
         }
     }
 
-    /// Brings what waits to the other repositories while `broken` takes nothing. The server is told nothing of it: it asks
-    /// for each file until all have it.
+    /// Archives the waiting files into the other repositories while `broken` rejects writes. The server is not
+    /// informed, and retries each file until all repositories have it.
     fn carry_on(self: &Arc<Self>, broken: &str) {
         if self.doors.count() < 2 || self.carrying.swap(true, Ordering::Relaxed) {
             return;
@@ -296,7 +297,7 @@ impl Pusher {
         let stamp = self.stamp(name);
         let known = self.lock_ahead().remove(&name.to_string());
         match known {
-            // A failure of the past is no answer: it is tried again.
+            // An earlier failure is not reused; the push is retried.
             Some(ahead) if ahead.stamp == stamp && !matches!(ahead.pushing.peek(), Some(Err(_))) => {
                 ahead.pushing
             }
@@ -316,7 +317,7 @@ impl Pusher {
         outcome.boxed().shared()
     }
 
-    /// Begins with the files that the server will ask for next.
+    /// Starts archiving the files that the server will request next.
     fn look_ahead(self: &Arc<Self>, next: &[WalName]) {
         let mut ahead = self.lock_ahead();
         ahead.retain(|known, _| next.iter().any(|next| next.to_string() == *known));
@@ -341,7 +342,7 @@ impl Pusher {
         self.config.data_dir.join("pg_wal").join(name.to_string())
     }
 
-    /// Into every repository but those named in `without`.
+    /// Archives a file into every repository except those in `without`.
     async fn push_one(
         self: &Arc<Self>,
         name: WalName,
@@ -383,14 +384,14 @@ impl Pusher {
     ) -> Result<Stored, PushError> {
         let line = Line::new(&self.config.cluster, system_id);
         if file.is_placeholder() {
-            // The agent's own, for a timeline number that was skipped: nobody needs it but servers that run.
+            // The agent wrote this placeholder for a skipped timeline number. Only running servers need it.
             return Ok(Stored::Already);
         }
         // A repository error here would allow the segment to be discarded.
         if (self.sight)().cluster_id.is_empty() {
             return Err(PushError::NoClusterId);
         }
-        // What can be used gets the file, also while another one cannot; it is asked for again until all have it.
+        // Write to the usable repositories even if others are failing. The server retries until all have the file.
         let (usable, mut trouble) = self.doors.usable_without(&line, without).await;
         let repositories: Vec<Repository> = usable.into_iter().map(|opened| opened.wal).collect();
         let sight = (self.sight)();
@@ -465,7 +466,7 @@ impl Pusher {
         }
     }
 
-    /// Whether it lies beyond a fork; `None` if that cannot be told yet.
+    /// Returns whether the segment is past a fork, or `None` if that is not known yet.
     pub(super) async fn is_diverged(
         &self,
         timeline: TimelineId,
@@ -500,8 +501,8 @@ impl Pusher {
         )
     }
 
-    /// Waits a little for the primary to archive the same segment. Once it was waited for in vain, the next ones are not
-    /// waited for until one is there again.
+    /// Waits briefly for the primary to archive the same segment. After one unsuccessful wait, later segments do not
+    /// wait until one is found archived again.
     async fn archived_by_another(
         &self,
         repositories: &[Repository],

@@ -1,19 +1,19 @@
-//! Which files the server waits to have archived.
+//! Lists the files that the server has marked as ready for archiving.
 
 use repository::WalName;
 use std::collections::VecDeque;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-/// A file that waits.
+/// A file that is waiting to be archived.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Ready {
     pub name: WalName,
-    /// When the server marked it, by the wall clock.
+    /// The modification time of its `.ready` file.
     pub since: Option<SystemTime>,
 }
 
-/// All that wait, in the order in which the server will ask: histories first, then by name.
+/// Lists the waiting files in the order in which the server will request them: history files first, then by name.
 pub(super) fn ready(data_dir: &Path) -> Vec<Ready> {
     let folder = data_dir.join("pg_wal/archive_status");
     let Ok(entries) = std::fs::read_dir(folder) else {
@@ -32,7 +32,7 @@ pub(super) fn ready(data_dir: &Path) -> Vec<Ready> {
     found
 }
 
-/// The files that wait. A long list is reused, so that draining it takes linear time.
+/// A cached list of the waiting files. A long list is reused, so that draining it takes linear time.
 #[derive(Default)]
 pub(super) struct Backlog {
     waiting: VecDeque<WalName>,
@@ -42,7 +42,8 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// The `most` files that follow `name`, and the number of waiting segments. Only the newest files can be missing.
+    /// Returns up to `most` files that follow `name`, and the number of waiting segments. Only the newest files can be
+    /// missing from the cache.
     pub fn after(&mut self, data_dir: &Path, name: WalName, most: usize) -> (Vec<WalName>, usize) {
         let is_segment = |name: &WalName| matches!(name, WalName::Segment(_));
         if self.uses > 0 && self.waiting.get(1) == Some(&name) {
@@ -68,7 +69,7 @@ fn order(name: WalName) -> (bool, String) {
     (!matches!(name, WalName::History(_)), name.to_string())
 }
 
-/// For how long the oldest has waited; the wall clock may have jumped.
+/// Returns the oldest waiting file and its age, which is zero if the wall clock has jumped back.
 pub(super) fn oldest(waiting: &[Ready], now: SystemTime) -> Option<(WalName, Duration)> {
     let oldest = waiting
         .iter()

@@ -1,5 +1,7 @@
-//! While this node restores the whole cluster: its server is given WAL by the order of that restore, and archives nothing,
-//! for what it would have to archive is nobody's yet. The segments that come next are fetched ahead.
+//! Serves WAL to this node's server during an in-place restore, according to the recovery plan, and prefetches the
+//! following segments.
+//!
+//! The restored server archives nothing meanwhile, because its WAL is not yet part of the cluster's history.
 
 use super::Archive;
 use super::repositories::{Doors, Opened};
@@ -13,23 +15,23 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-/// How many bytes of the segments that come next are fetched ahead, and how many of them at most.
+/// Limits on the following segments that are prefetched.
 const AHEAD_BYTES: u64 = 64 << 20;
 const AHEAD_MOST: u64 = 4;
-/// How long one that nobody has asked for is kept.
+/// How long a prefetched segment is kept if it is not requested.
 const KEPT: Duration = Duration::from_secs(30);
-/// How often it is looked whether the WAL came to its end before the target, and how often in a row that must be so.
+/// How often to check whether the WAL ended before the target, and how many consecutive checks must agree.
 const LOOK: Duration = Duration::from_secs(1);
 const SURE_AFTER: u32 = 3;
-/// A server that begins asks for its first segment twice or so. One that asks so often has found no record behind its last.
+/// A starting server requests its first segment about twice. This many requests mean that it found no further record.
 const AGAIN: u32 = 5;
 const PROPOSAL: Duration = Duration::from_secs(5);
 
-/// A file, or that the recovery may take it that there is none.
+/// The file's content, or `None` if recovery may treat it as nonexistent.
 type Outcome = Result<Option<Arc<Vec<u8>>>, Arc<Error>>;
 type Fetching = Shared<BoxFuture<'static, Outcome>>;
 
-/// The order, if there is one.
+/// Holds the recovery plan while an in-place restore runs on this node.
 pub(super) struct Recovering {
     doors: Arc<Doors>,
     data_dir: PathBuf,
@@ -44,12 +46,12 @@ struct Open {
     progress: Mutex<Progress>,
 }
 
-/// How far the restored server has come, by what it asks for.
+/// The restored server's progress, inferred from its requests.
 #[derive(Debug, Default)]
 struct Progress {
-    /// The last segment that it was given, and how often in a row.
+    /// The segment served last, and how many times in a row.
     last: Option<(Segment, u32)>,
-    /// The one after that is nowhere.
+    /// Whether the segment after that one does not exist.
     ended: bool,
 }
 
@@ -60,7 +62,7 @@ impl Progress {
         self.ended = false;
     }
 
-    /// The segment in which its WAL ends, once it has replayed all of it: a standby goes on asking for it.
+    /// Returns the last segment once the server has replayed all WAL. A standby keeps requesting that segment.
     fn end(&self) -> Option<Segment> {
         let (last, times) = self.last?;
         (self.ended || times >= AGAIN).then_some(last)
@@ -110,13 +112,13 @@ impl Recovering {
         self.open().is_some()
     }
 
-    /// The segment in which the WAL of the restored server ends, if it has come so far in that round of the restore.
+    /// Returns the last segment of the restored server's WAL, if it has reached the end in that round of the restore.
     fn end(&self, round: u32) -> Option<Segment> {
         let open = self.open().filter(|open| open.round == round)?;
         open.lock_progress().end()
     }
 
-    /// A file for the restored server; `None` without an order.
+    /// Fetches a file for the restored server. Returns `None` if no restore is active.
     pub(super) async fn fetch(&self, name: WalName) -> Option<Result<Option<Arc<Vec<u8>>>, String>> {
         let open = self.open()?;
         let ready = open.lock_ahead().remove(&name.to_string());
@@ -124,7 +126,7 @@ impl Recovering {
             Some(fetching) => fetching.await.ok().flatten(),
             None => None,
         };
-        // A failure, or an absence, of a moment ago is no answer.
+        // A failed or empty prefetch may be outdated, so fetch again.
         let fetched = match ready {
             Some(content) => Ok(Some(content)),
             None => by_order(&self.doors, &open, name).await,
@@ -149,8 +151,8 @@ impl Recovering {
         Some(fetched.map_err(|error| error.to_string()))
     }
 
-    /// The content, unless it makes a tablespace where it must not be. To be looked at when the server asks for it, and not when
-    /// it is fetched ahead: what is there then is of the WAL before it.
+    /// Rejects a segment that would create a tablespace in a forbidden location. This runs when the server requests the
+    /// segment, not at prefetch, because earlier WAL can change the result.
     async fn guarded(&self, open: &Open, name: WalName, content: Arc<Vec<u8>>) -> Outcome {
         if let WalName::Segment(segment) = name {
             let opened = planned_with(&self.doors, open).await?;
@@ -161,7 +163,7 @@ impl Recovering {
         Ok(Some(content))
     }
 
-    /// Begins with the segments that come after `segment`; what is not among them is let go.
+    /// Starts fetching the segments after `segment`, and drops all other prefetches.
     fn look_ahead(&self, open: &Arc<Open>, segment: Segment) {
         let most = (AHEAD_BYTES / open.order.segment_bytes.max(1)).clamp(1, AHEAD_MOST);
         let next = open.order.after(segment, usize::try_from(most).unwrap_or(1));
@@ -174,7 +176,7 @@ impl Recovering {
             }
             let (doors, of) = (Arc::clone(&self.doors), Arc::clone(open));
             let task = tokio::spawn(async move { by_order(&doors, &of, WalName::Segment(segment)).await });
-            // A task that was broken off is asked for again.
+            // If the task was aborted, the segment is fetched again on request.
             let fetching = async move { task.await.unwrap_or(Ok(None)) }.boxed().shared();
             ahead.insert(key.clone(), fetching.clone());
             let of = Arc::downgrade(open);
@@ -189,8 +191,8 @@ impl Recovering {
     }
 }
 
-/// Tells the cluster if the restored server has replayed all WAL that there is without having reached its target: a standby
-/// would wait for more for ever. For as long as the archive is there.
+/// Reports to the cluster if the restored server has replayed all WAL without reaching its target, because a standby
+/// would wait forever. Runs until the archive is dropped.
 pub(super) async fn tell_of_the_end(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
     let (mut told, mut seen) = (None, 0);
     loop {
@@ -234,7 +236,7 @@ pub(super) async fn tell_of_the_end(archive: Weak<Archive>, consensus: Arc<dyn C
     }
 }
 
-/// What the order says of a file, whatever is in it.
+/// Fetches a file according to the plan, without validating its records.
 async fn by_order(doors: &Doors, open: &Open, name: WalName) -> Outcome {
     let opened = planned_with(doors, open).await?;
     let fetched = match open.order.fetch(&opened.plain, name).await? {
@@ -244,7 +246,7 @@ async fn by_order(doors: &Doors, open: &Open, name: WalName) -> Outcome {
     Ok(fetched.map(Arc::new))
 }
 
-/// The repository that the restore was planned with.
+/// Returns the repository that the restore was planned with.
 async fn planned_with(doors: &Doors, open: &Open) -> Result<Opened, Arc<Error>> {
     let order = &open.order;
     let line = Line::of_parts(&order.cluster, &order.incarnation);
@@ -262,7 +264,8 @@ async fn planned_with(doors: &Doors, open: &Open) -> Result<Opened, Arc<Error>> 
     }
 }
 
-/// The last WAL before the cluster was stopped may not have been archived: it lies in the data that were set aside.
+/// Reads a segment from the data directory that was set aside. The last WAL before the cluster stopped may not have
+/// been archived.
 async fn aside(open: &Open, name: WalName) -> Option<Vec<u8>> {
     let order = &open.order;
     let continues = match name {
@@ -277,7 +280,7 @@ async fn aside(open: &Open, name: WalName) -> Option<Vec<u8>> {
     let reading =
         tokio::task::spawn_blocking(move || os_account::read_large(folder.join(name.to_string())).ok());
     let content = reading.await.ok().flatten()?;
-    // A file that was made ready for later has another address in it.
+    // This rejects a recycled file, whose page header has another address.
     WalFileContent::check(name, system_id, content.clone()).ok()?;
     Some(content)
 }

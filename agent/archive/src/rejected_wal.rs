@@ -10,7 +10,7 @@ use std::io::Read;
 use std::path::Path;
 
 impl Pusher {
-    /// Succeeds if the server may forget the file, and otherwise returns `rejection` or the error of a repository.
+    /// Succeeds if the server may recycle the file. Otherwise returns `rejection` or the error of a repository.
     pub(super) async fn resolve_rejected(&self, name: WalName, rejection: &str) -> Result<Stored, PushError> {
         let (system_id, _) = self.source.identity().ok_or(PushError::NoIdentity)?;
         let segment_bytes = self.source.segment_bytes().ok_or(PushError::NoIdentity)?;
@@ -107,7 +107,7 @@ async fn has_intact_copy(
     }
 }
 
-/// The history of the highest timeline in `pg_wal`, not counting placeholders for unused timeline IDs.
+/// Returns the history of the highest timeline in `pg_wal`, ignoring placeholders for unused timeline IDs.
 fn newest_history(pg_wal: &Path) -> Option<TimelineHistory> {
     let histories = std::fs::read_dir(pg_wal).ok()?.flatten().filter_map(|entry| {
         let WalName::History(timeline) = WalName::parse(entry.file_name().to_str()?)? else {

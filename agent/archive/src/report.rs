@@ -1,4 +1,4 @@
-//! What the cluster is told of this node's archive, for the choice of who takes a backup, and for metrics.
+//! Builds this node's archive report, which the cluster uses to assign backups and for metrics.
 
 use super::{Archive, ready};
 use agent_core::time::WallTime;
@@ -9,15 +9,16 @@ use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-/// The shortest time between two reports.
+/// The minimum interval between two reports.
 const EVERY: Duration = Duration::from_secs(1);
-/// The same between two searches for gaps.
+/// The minimum interval between two searches for gaps.
 const HOLES_EVERY: Duration = Duration::from_secs(60);
 /// The time between two attempts to open the repositories of an idle node.
 const KEYS_EVERY: Duration = Duration::from_secs(10);
 const BACKUPS_SHOWN: usize = 32;
 
-/// Reports for as long as the archive exists. A long listing is repeated less often, so its share of the time is bounded.
+/// Updates the report until the archive is dropped. A slow listing is repeated less often, so its share of the time is
+/// bounded.
 pub(super) async fn run(archive: Weak<Archive>) {
     tokio::join!(
         report_backlog(archive.clone()),
@@ -96,7 +97,8 @@ async fn report_gaps(archive: Weak<Archive>) {
     }
 }
 
-/// The missing segments of all reachable repositories, and the recoverable period of the first that has one.
+/// Returns the number of missing segments in all reachable repositories, and the recoverable period of the first that
+/// has one.
 async fn search(
     archive: &Archive,
     searches: &mut BTreeMap<String, GapSearch>,

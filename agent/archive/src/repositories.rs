@@ -1,5 +1,5 @@
-//! The repositories: each opened when it can be, and tried again when it could not. One that does not answer holds none of
-//! the others up.
+//! Opens the configured repositories lazily, and retries after failures. An unresponsive repository does not delay the
+//! others.
 
 use super::ArchiveConfig;
 use super::known_ids::KnownIds;
@@ -12,24 +12,26 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long a repository that could not be opened is left alone: the archiver asks every second.
+/// How long a failure to open a repository is cached. The archiver retries every second.
 const REST: Duration = Duration::from_secs(5);
-/// How often it is looked whether an open one is still what was opened.
+/// How often to check that an open repository has not been replaced.
 const LOOK: Duration = Duration::from_secs(20);
-/// How long whoever can do with the others waits for one to open; it goes on opening by itself.
+/// How long a caller that can use any repository waits for one to open. Opening continues in the background.
 const SOON: Duration = Duration::from_secs(5);
-/// The same for whoever needs all of them.
+/// How long a caller that needs all repositories waits.
 const ALL_WITHIN: Duration = Duration::from_secs(60);
 
+/// The configured repositories of this node.
 pub(super) struct Doors {
     doors: Vec<Arc<Door>>,
     known: Arc<Known>,
 }
 
+/// One configured repository, and its handle once it is open.
 struct Door {
     config: RepositoryConfig,
     open: Arc<tokio::sync::Mutex<Option<Opened>>>,
-    /// Somebody has waited in vain for it to open, and it is still opening.
+    /// A caller has timed out waiting, and the repository is still opening.
     slow: AtomicBool,
     trouble: Mutex<Option<(Instant, String)>>,
     /// The last attempt to open the repository failed because of the encryption key.
@@ -37,7 +39,7 @@ struct Door {
     looked: Mutex<Instant>,
 }
 
-/// What is known here: the ids of the repositories, and the cluster that archives into them.
+/// The repository IDs that this node expects, and the view that provides the cluster's ID.
 struct Known {
     ids: KnownIds,
     sight: Arc<dyn Fn() -> Sight + Send + Sync>,
@@ -45,7 +47,7 @@ struct Known {
 
 #[derive(Clone)]
 pub(super) struct Opened {
-    /// With a data key of its own for WAL, where it is encrypted.
+    /// A handle that encrypts with this agent's WAL data key, if the repository is encrypted.
     pub wal: Repository,
     pub plain: Repository,
     line: Line,
@@ -72,23 +74,23 @@ impl Doors {
         }
     }
 
-    /// How many there are.
+    /// Returns the number of configured repositories.
     pub(super) fn count(&self) -> usize {
         self.doors.len()
     }
 
-    /// How one of them is configured.
+    /// Returns the configuration of the repository `name`.
     pub(super) fn config(&self, name: &str) -> Option<&RepositoryConfig> {
         let mut configs = self.doors.iter().map(|door| &door.config);
         configs.find(|config| config.name == name)
     }
 
-    /// Every repository that can be used, and why another one cannot.
+    /// Returns the usable repositories, and the error of an unusable one, if any.
     pub(super) async fn usable(&self, line: &Line) -> (Vec<Opened>, Option<Error>) {
         self.usable_without(line, &BTreeSet::new()).await
     }
 
-    /// The same of all but some.
+    /// Like `usable`, but skips the repositories named in `without`.
     pub(super) async fn usable_without(
         &self,
         line: &Line,
@@ -109,7 +111,7 @@ impl Doors {
         (usable, trouble)
     }
 
-    /// Every repository; all or none.
+    /// Returns all repositories. Fails if any is unavailable.
     pub(super) async fn plain(&self, line: &Line) -> Result<Vec<Repository>, Error> {
         let opening = self
             .doors
@@ -126,9 +128,9 @@ impl Doors {
             .any(|door| door.lacks_key.load(Ordering::Relaxed))
     }
 
-    /// Name, id where it is known, and trouble of each.
+    /// Returns the name, ID and last error of each repository. Missing values are empty.
     pub(super) fn shown(&self) -> Vec<(String, String, String)> {
-        // Why it cannot be told is the trouble of each, as soon as it is opened.
+        // An error reading the IDs is reported for each repository when it is opened.
         let known = self.known.ids.all().unwrap_or_default();
         let shown = self.doors.iter().map(|door| {
             let name = door.config.name.clone();
@@ -148,14 +150,15 @@ impl Doors {
 }
 
 impl Door {
-    /// Opens it, unless it is open; waits at most `patience`, and not at all where somebody else did in vain.
+    /// Opens the repository unless it is already open. Waits for at most `patience`, and not at all if another caller
+    /// has already timed out.
     async fn open(
         self: &Arc<Self>,
         line: &Line,
         known: &Arc<Known>,
         patience: Duration,
     ) -> Result<Opened, Error> {
-        // This is no failure of the repository, so it is not cached.
+        // This is not a failure of the repository, so it is not cached.
         if (known.sight)().cluster_id.is_empty() {
             return Err(Error::NotThisOne {
                 repository: self.config.name.clone(),
@@ -188,7 +191,7 @@ impl Door {
             });
         }
         let (door, line, known) = (Arc::clone(self), line.clone(), Arc::clone(known));
-        // By itself, so that whoever waits can go on without it; the lock lets nobody else try meanwhile.
+        // Open in a separate task, so that the caller can time out. The lock prevents concurrent attempts.
         let opening = tokio::spawn(async move {
             let opened = try_open(&door.config, &known, &line).await;
             *door.trouble() = opened
@@ -212,7 +215,8 @@ impl Door {
         }
     }
 
-    /// A bucket can be emptied, and begun anew, under an agent that runs; its data key can be deleted. Nobody waits for the look.
+    /// Periodically checks the repository in the background. While the agent runs, a bucket can be emptied and
+    /// reinitialized, or its data key deleted.
     fn look_again(self: &Arc<Self>, opened: &Opened) {
         let mut looked = self.looked.lock().unwrap_or_else(PoisonError::into_inner);
         if looked.elapsed() < LOOK {
@@ -235,14 +239,14 @@ impl Door {
                     tracing::warn!(repository, %error, "reopening repository");
                     *door.open.lock().await = None;
                 }
-                // Whoever uses it is told.
+                // The next operation on the repository reports the error.
                 Err(_) => {}
             }
         });
     }
 
     fn is_slow(&self) -> Error {
-        // Whoever is at it takes this back; it may have come to its end this moment.
+        // The opening task clears the flag, so set it only if that task still holds the lock.
         self.slow.store(self.open.try_lock().is_err(), Ordering::Relaxed);
         self.still_opening()
     }
@@ -265,10 +269,11 @@ async fn try_open(config: &RepositoryConfig, known: &Known, line: &Line) -> Resu
     let id = known.ids.all()?.remove(name);
     let plain = Repository::open_to_write(config, id.as_deref()).await?;
     if id.as_deref() != Some(plain.id()) {
-        // The first time, or in place of one that is lost.
+        // This is the first use of the repository, or it replaces a lost one.
         known.ids.add(name, plain.id())?;
     }
-    // Before anything is written: a copy of this cluster that was founded under the same name must not be let in.
+    // Claim the incarnation before writing anything, to reject a copy of this cluster that was bootstrapped under the
+    // same name.
     let owner = Owner {
         cluster_id: (known.sight)().cluster_id,
         at_ms: i64::try_from(stamp().0).unwrap_or(i64::MAX),
@@ -321,7 +326,7 @@ mod tests {
             "an unknown cluster ID was cached"
         );
         let uses = async || {
-            // As if it had been looked at long ago.
+            // Make the periodic check due.
             let long_ago = Instant::now()
                 .checked_sub(LOOK)
                 .expect("the machine runs for longer");
@@ -340,7 +345,7 @@ mod tests {
         let lost = std::slice::from_ref(&first);
         let (second, _) = begin_anew(&config.repositories[0], lost)
             .await
-            .expect("is begun anew");
+            .expect("reinitializes");
         assert_ne!(first, second);
         assert_eq!(uses().await.expect("goes on"), second);
         assert_eq!(doors.shown()[0].1, second, "it is known from now on");

@@ -1,4 +1,4 @@
-//! A backup for a node that has no data.
+//! Restores a backup for a standby that has no data directory.
 
 use super::Archive;
 use agent_core::cluster::RestoreTarget;
@@ -12,7 +12,7 @@ use repository::{
 };
 use std::time::{Duration, Instant};
 
-/// How long a restore that has begun waits for its store.
+/// How long a restore that has made progress waits for an unavailable store.
 const OUTAGE: Duration = Duration::from_secs(300);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
@@ -83,7 +83,7 @@ impl Archive {
     }
 }
 
-/// Continues after an outage of the store, once there is progress to lose.
+/// Restores a backup, and resumes after a store outage if some progress has been made.
 async fn restore_patiently(
     repository: &Repository,
     entry: &Catalogue,
@@ -145,7 +145,7 @@ fn can_seed_standby(entry: &Catalogue, entries: &[Catalogue], major: u32) -> boo
         && unreliable(entries, &entry.id).is_none()
 }
 
-/// The newest one with all its WAL, on the cluster's line if there is any.
+/// Returns the newest eligible backup that has all its WAL, preferring the cluster's current timeline history.
 async fn complete(repository: &Repository, line: &Line, major: u32) -> Result<Option<Catalogue>, String> {
     let entries = backups(repository, line)
         .await

@@ -1,11 +1,11 @@
-//! Scheduled work, as `pgctl` shows it.
+//! Converts the state of the scheduled jobs into the reply for `pgctl`.
 
 use agent_core::cluster::{ClusterState, DutyKind, DutyOutcome, DutyRecord};
 use agent_core::schedule::Schedule;
 use agent_core::time::WallTime;
 use proto::archive::{RunningWork, ScheduleReply, ScheduledWork, WorkRecord};
 
-/// What the cluster has agreed on, and when it is due next after `now`.
+/// Returns each job's schedule and state, and its next due time after `now`.
 pub(super) fn shown(state: &ClusterState, now: WallTime) -> ScheduleReply {
     let work = DutyKind::ALL.into_iter().map(|kind| {
         let schedule = kind.schedule(&state.settings);

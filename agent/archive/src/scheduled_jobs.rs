@@ -15,22 +15,22 @@ use futures::future::{BoxFuture, FutureExt};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-/// How long one attempt to have a command committed may take.
+/// The timeout of one attempt to commit a command.
 const PROPOSAL: Duration = Duration::from_secs(5);
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// What a run came to: what to tell of it, or why it failed.
+/// The result of a job, or its error.
 type Outcome = Result<Done, String>;
 
-/// A run that came to its end.
+/// The result of a job that ran to completion.
 #[derive(Clone, Default)]
 pub(super) struct Done {
     pub text: String,
-    /// What was found is not right.
+    /// The job found a problem, such as damaged objects.
     pub alarm: bool,
-    /// Of a drill: what was restored.
+    /// For a drill, the backups that it restored.
     pub drilled: Vec<Drilled>,
-    /// Of a backup: its ID, if that is not the job's.
+    /// For a backup, its ID if that differs from the job's.
     pub resumed: Option<String>,
 }
 
@@ -43,7 +43,7 @@ impl From<String> for Done {
     }
 }
 
-/// The jobs of one kind on this node.
+/// Executes the jobs of one kind on this node.
 pub(super) struct Jobs {
     pub kind: DutyKind,
     pub archive: Weak<Archive>,
@@ -225,7 +225,7 @@ fn begin(
     }
 }
 
-/// Asks the cluster whether the work is still this node's; from then on its result counts.
+/// Confirms through the cluster that the job is still assigned to this node. Its result counts from then on.
 async fn seal(consensus: Arc<dyn Consensus>, duty: Duty) -> Result<(), String> {
     let command = Command::Duty(Box::new(DutyChange::Seal {
         kind: duty.kind,
@@ -279,7 +279,7 @@ async fn end(
     }
 }
 
-/// Lets the cluster know of what an operator had done, and that it came off.
+/// Records a successful manual job in the cluster state.
 pub(super) async fn done_by_hand(
     consensus: &Arc<dyn Consensus>,
     kind: DutyKind,

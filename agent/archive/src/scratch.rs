@@ -1,5 +1,7 @@
-//! A throw-away server: in a folder beside the data directory, without a network, at the lowest priority; gone with all
-//! that it has written when it is dropped, or at the next start of the agent.
+//! A temporary server for restore drills. It runs in a directory next to the data directory, without a network and at
+//! the lowest priority.
+//!
+//! The server and its files are removed on drop, or at the next start of the agent.
 
 use super::ArchiveConfig;
 use agent_core::pg::telling_lines;
@@ -12,25 +14,25 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 
-/// How long the server may take to end, before it is killed.
+/// How long the server may take to stop before it is killed.
 const ENDS_WITHIN: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(50);
-/// The longest path of a Unix socket, bytes.
+/// The maximum length of a Unix socket path.
 const SOCKET_PATH_MAX: usize = 107;
-/// The port that names the server's socket.
+/// The port number in the name of the server's socket.
 pub(super) const PORT: u16 = 5432;
 
-/// The folder, and the server in it once there is one.
+/// The temporary directory, and the server in it once it is started.
 pub(super) struct Scratch {
     folder: PathBuf,
     pub(super) superuser: String,
     server: Option<Child>,
-    /// Let go of when everything is removed: the next one has the same folder.
+    /// Released only after everything is removed, because the next drill uses the same directory.
     alone: Option<OwnedMutexGuard<()>>,
 }
 
 impl Scratch {
-    /// An empty one; whatever was left of another is removed.
+    /// Creates the empty directories, after removing any leftovers of an earlier drill.
     pub(super) fn make(
         config: &ArchiveConfig,
         superuser: &str,
@@ -71,7 +73,7 @@ impl Scratch {
         self.folder.join("tablespaces")
     }
 
-    /// Where its tablespaces go: with it.
+    /// Maps the tablespaces into the temporary directory.
     pub(super) fn places(&self, spaces: &[Tablespace]) -> Result<Vec<Placed>, String> {
         let folder = self.tablespaces();
         let remaps: Vec<Remap> = spaces
@@ -81,7 +83,7 @@ impl Scratch {
         repository::place(spaces, &remaps)
     }
 
-    /// Where the server puts its socket, and where it asks for WAL.
+    /// Returns the directory for the server's socket and for the socket that serves its WAL.
     pub(super) fn sockets(&self) -> PathBuf {
         self.folder.join("s")
     }
@@ -90,7 +92,6 @@ impl Scratch {
         self.folder.join("log")
     }
 
-    /// Starts the server.
     pub(super) fn start(&mut self, source: &dyn BackupSource) -> Result<(), String> {
         let log =
             os_account::create(self.log()).map_err(|error| format!("{}: {error}", self.log().display()))?;
@@ -105,7 +106,7 @@ impl Scratch {
         Ok(())
     }
 
-    /// Whether the server has ended, with the end of its log.
+    /// If the server has exited, returns an error message with the end of its log.
     pub(super) fn has_ended(&mut self) -> Option<String> {
         let ended = match self.server.as_mut()?.try_wait() {
             Ok(None) => return None,
@@ -121,7 +122,7 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         let (server, folder, alone) = (self.server.take(), self.folder.clone(), self.alone.take());
-        // To end a server takes a moment, and this may run where nothing may wait.
+        // Stopping a server blocks, and this may run on an async thread.
         std::thread::spawn(move || {
             if let Some(mut server) = server {
                 let pid = i32::try_from(server.id()).unwrap_or(0);
@@ -138,14 +139,14 @@ impl Drop for Scratch {
     }
 }
 
-/// Where it is, whether or not there is one now.
+/// Returns the path of the temporary directory, whether or not it exists.
 pub(super) fn place(config: &ArchiveConfig) -> PathBuf {
     let mut name = config.data_dir.file_name().unwrap_or_default().to_owned();
     name.push(".pgctl-drill");
     config.data_dir.with_file_name(name)
 }
 
-/// Ends whatever server still runs in `folder`, and removes it.
+/// Stops any server that still runs in `folder`, and removes the directory.
 pub(super) fn clear(folder: &Path) -> Result<(), String> {
     if !folder.exists() {
         return Ok(());
@@ -159,7 +160,7 @@ pub(super) fn clear(folder: &Path) -> Result<(), String> {
         match os_account::managed::remove_dir_all(folder) {
             Ok(()) => return Ok(()),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-            // A process that is ending may still write into it.
+            // An exiting process may still be writing to the directory.
             Err(_) if tries < 20 => tries += 1,
             Err(error) => {
                 return Err(format!(
@@ -172,7 +173,7 @@ pub(super) fn clear(folder: &Path) -> Result<(), String> {
     }
 }
 
-/// Server processes work in their data directory.
+/// Finds the server's processes, which have the data directory as their working directory.
 fn processes_in(data: &Path) -> Vec<i32> {
     let Ok(data) = data.canonicalize() else {
         return Vec::new();
@@ -187,14 +188,14 @@ fn processes_in(data: &Path) -> Vec<i32> {
     .collect()
 }
 
-/// Asks a server to end at once, and kills it if it does not.
+/// Requests an immediate shutdown, and kills the process if it does not exit.
 fn end(pid: i32, mut is_gone: impl FnMut() -> bool) {
     use nix::sys::signal::{Signal, kill};
     let pid = nix::unistd::Pid::from_raw(pid);
     if pid.as_raw() <= 1 {
         return;
     }
-    // It may be gone already.
+    // The process may already have exited.
     let _ = kill(pid, Signal::SIGQUIT);
     let begun = Instant::now();
     while !is_gone() && begun.elapsed() < ENDS_WITHIN {
@@ -207,7 +208,7 @@ fn end(pid: i32, mut is_gone: impl FnMut() -> bool) {
     }
 }
 
-/// Runs a program to its end; what it said, and whether it succeeded. `None` if there is no such program here.
+/// Runs a program, and returns whether it succeeded and its output. Returns `None` if the program is not installed.
 pub(super) async fn run(mut command: Command) -> Result<Option<(bool, String)>, String> {
     command
         .stdin(Stdio::null())
@@ -218,7 +219,7 @@ pub(super) async fn run(mut command: Command) -> Result<Option<(bool, String)>, 
         Ok(output) => {
             let said = [output.stdout, output.stderr].concat();
             let said = String::from_utf8_lossy(&said).into_owned();
-            // `nice` and `env` say so where the program is not there.
+            // `nice` and `env` exit with these codes if they cannot run the program.
             if matches!(output.status.code(), Some(126 | 127)) {
                 return Ok(None);
             }
@@ -243,7 +244,7 @@ mod tests {
             .current_dir(folder.join("data"))
             .spawn()
             .expect("a process");
-        // A process that nobody waits for stays in the table: somebody has to.
+        // Reap the process, or it would remain as a zombie.
         let waiting = std::thread::spawn(move || sleeper.wait());
         let begun = Instant::now();
         while processes_in(&folder.join("data")).is_empty() {

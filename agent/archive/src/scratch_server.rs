@@ -7,7 +7,7 @@ use std::time::Duration;
 const POLL: Duration = Duration::from_millis(250);
 const ANSWER: Duration = Duration::from_secs(60);
 
-/// A session with the scratch server.
+/// A session on the temporary server.
 pub(super) struct Server(Client);
 
 impl Server {
@@ -50,14 +50,14 @@ fn lines(result: Result<Rows, tokio_postgres::Error>) -> Result<Vec<String>, Str
     Ok(lines.collect())
 }
 
-/// With what the server said, which the library keeps apart.
+/// Returns the server's error message, which the library's `Display` omits.
 fn in_full(error: &tokio_postgres::Error) -> String {
     error
         .as_db_error()
         .map_or_else(|| error.to_string(), ToString::to_string)
 }
 
-/// Waits until the server is out of recovery.
+/// Waits until the server has finished recovery, and connects to it.
 pub(super) async fn recovered(scratch: &mut Scratch) -> Result<Server, String> {
     loop {
         if let Some(said) = scratch.has_ended() {

@@ -1,4 +1,4 @@
-//! The archive for `pgctl`.
+//! The archive's gRPC service, which `pgctl` and the other agents call.
 
 use super::backups::{self, Busy};
 use super::drill::{self, Evidence};
@@ -25,23 +25,22 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
-/// Bytes of a message with WAL.
+/// The size of the chunks in which WAL is sent to a peer.
 const PIECE: usize = 256 << 10;
 
-/// Answers `pgctl`; `None` where no repository is configured.
+/// Implements the service. `archive` is `None` if no repository is configured.
 pub struct ArchiveService {
     archive: Option<Arc<Archive>>,
     consensus: Arc<dyn Consensus>,
 }
 
 impl ArchiveService {
-    /// A service over this node's archive.
     #[must_use]
     pub fn new(archive: Option<Arc<Archive>>, consensus: Arc<dyn Consensus>) -> ArchiveService {
         ArchiveService { archive, consensus }
     }
 
-    /// Has the cluster take a backup as if it were due.
+    /// Requests a backup as a scheduled job, on a node that the cluster chooses.
     async fn order_backup(&self) -> Result<Response<ReceiverStream<Result<BackupProgress, Status>>>, Status> {
         if !discarded_wal::order_backup(&self.consensus, "by an operator".to_owned()).await {
             return Err(refuse(
@@ -56,7 +55,7 @@ impl ArchiveService {
             phase: "ordered".to_owned(),
             ..BackupProgress::default()
         };
-        // There is room for one.
+        // The channel has capacity for this message.
         let _ = tell.try_send(Ok(ordered));
         Ok(Response::new(ReceiverStream::new(told)))
     }
@@ -74,7 +73,7 @@ impl ArchiveService {
     }
 }
 
-/// Lets the cluster know of a backup by hand, whether or not its client stays.
+/// Records a manual backup in the cluster state when it succeeds, even if its client has disconnected.
 async fn tell_of(mut progress: watch::Receiver<BackupProgress>, consensus: Arc<dyn Consensus>) {
     let began = stamp().0;
     let Ok(last) = progress
@@ -94,7 +93,7 @@ async fn tell_of(mut progress: watch::Receiver<BackupProgress>, consensus: Arc<d
     }
 }
 
-/// It becomes part of a name.
+/// Validates an ID, which becomes part of object keys.
 fn check_id(id: &str) -> Result<(), Status> {
     let plain = |c: char| c.is_ascii_alphanumeric() || c == '-';
     if (1..=60).contains(&id.len()) && id.chars().all(plain) {
@@ -273,7 +272,7 @@ impl Wire for ArchiveService {
                     outcome: None,
                     ..Default::default()
                 };
-                // Nobody waits for what is only told on the way.
+                // Progress messages are dropped rather than waited for.
                 let _ = tell.try_send(Ok(progress));
             };
             let evidence = tokio::select! {

@@ -1,4 +1,4 @@
-//! What of the replicated state counts for the archive.
+//! Extracts the parts of the replicated state that the archive needs.
 
 use agent_core::cluster::ClusterState;
 use agent_core::ids::{Epoch, NodeId};
@@ -6,44 +6,44 @@ use agent_core::pg::{Lsn, SystemId, TimelineId};
 
 const PACKED_BACKUP_LEVEL: u64 = 3;
 
-/// A look at the replicated state.
+/// The archive's view of the replicated state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sight {
     pub epoch: u64,
-    /// Tells this cluster's agents from others'.
+    /// The cluster's ID. Empty until the agent has loaded it.
     pub cluster_id: String,
     /// The system identifier of the cluster's database, once it has one.
     pub system_id: Option<SystemId>,
-    /// The newest timeline that was reserved.
+    /// The newest reserved timeline.
     pub timeline: TimelineId,
-    /// Whether this node holds the newest epoch.
+    /// Whether this node is the lease holder of the newest epoch.
     pub holds: bool,
-    /// Whether this node is to follow a primary. One that has pledged to a later epoch, or is to be promoted, is not: its
-    /// WAL stays as it is.
+    /// Whether this node should follow a primary. A node that has pledged to a later epoch or is being promoted does
+    /// not, because its WAL must not change.
     pub follows: bool,
-    /// `host:port` of the holder's agent.
+    /// The `host:port` of the lease holder's agent.
     pub holder: Option<String>,
-    /// `host:port` of the other data nodes' agents, the holder's last: it has the most to do.
+    /// The `host:port` of the other data nodes' agents. The lease holder comes last, because it is the busiest.
     pub peers: Vec<String>,
-    /// The newest epoch that was written under, and where the row is that says so.
+    /// The newest epoch whose primary has written, and the LSN of the commit that records it.
     pub promotion: Option<(u64, Lsn)>,
-    /// The operator's own check of a restored server, and the database that it is for.
+    /// The operator's query for checking a restored server, and its database.
     pub drill_sql: String,
     pub drill_database: String,
-    /// How many bytes of WAL may wait here before the oldest is given up; 0: never.
+    /// The value of `wal_queue_max_bytes`: how much WAL may wait before the oldest is discarded. 0 means no limit.
     pub queue_max: u64,
-    /// Backups whose making the cluster has given to a node.
+    /// The IDs of the running scheduled jobs, which include backups.
     pub under_way: Vec<String>,
-    /// Every agent can read backups that are not tar archives.
+    /// Whether every agent can read packed backups, which are not tar archives.
     pub packs_backups: bool,
     /// Changes when a backup completes.
     pub last_backup_event: u64,
-    /// The timelines that were reserved, oldest first, with where their owners stood: they begin there or later.
+    /// The reserved timelines, oldest first, each with the LSN of its grant. A timeline begins at or after that LSN.
     pub grants: Vec<(TimelineId, Lsn)>,
 }
 
 impl Sight {
-    /// As `me` sees it, which has pledged to `pledge`.
+    /// Builds the view of node `me`, which has pledged to `pledge`.
     #[must_use]
     pub fn of(state: &ClusterState, me: NodeId, pledge: Epoch) -> Sight {
         let holder = state.holder.and_then(|holder| state.members.get(&holder));
@@ -124,6 +124,6 @@ mod tests {
         let peers = Sight::of(&state, NodeId(2), Epoch(5)).peers;
         assert_eq!(peers, ["n3:1", "n1:1"], "standbys first, and no witness");
         state.holder = None;
-        assert!(!follows(&state, 2, 5), "there is nobody to follow");
+        assert!(!follows(&state, 2, 5), "there is no primary");
     }
 }

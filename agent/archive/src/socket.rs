@@ -1,4 +1,5 @@
-//! Answers `pgctl-wal`: one question a connection, one line; the answer is one line, and for a file its content.
+//! Serves `pgctl-wal` on a Unix socket. Each connection carries a one-line request and a one-line reply, followed by
+//! the content if a file is returned.
 
 use super::fetch::{FetchError, Fetcher};
 use super::push::Pusher;
@@ -10,17 +11,16 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
-/// The longest question, bytes.
 const QUESTION_MAX: u64 = 4096;
-/// How long whoever connects may take to ask.
+/// How long a client may take to send its request.
 const ASK: Duration = Duration::from_secs(5);
-/// How long one answer may take: less than `pgctl-wal` waits.
+/// The time limit for a reply, which is shorter than the timeout of `pgctl-wal`.
 const ANSWER: Duration = Duration::from_secs(70);
 const AGAIN: Duration = Duration::from_secs(1);
 /// How long the socket's directory may be missing after startup before a warning is logged.
 const DIRECTORY_GRACE: Duration = Duration::from_secs(60);
 
-/// Listens for ever; a socket that cannot be made is tried again, because its folder may come later.
+/// Serves requests forever. Binding is retried, because the socket's directory may be created later.
 pub(super) async fn serve(
     path: PathBuf,
     owner: (u32, u32),
@@ -75,7 +75,7 @@ pub(super) async fn serve(
 }
 
 fn listen(path: &Path, owner: (u32, u32)) -> std::io::Result<UnixListener> {
-    // Of an agent that has ended; one that runs would not have let this one take its ports.
+    // Remove the socket of a previous agent. If that agent were still running, this one could not have bound its ports.
     match os_account::managed::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
         _ => {}

@@ -1,8 +1,8 @@
-//! The Raft leader's answer to a node that asks to be let in.
+//! Handles join requests on the Raft leader.
 //!
-//! A number is given to one agent only, for a voter that has forgotten its votes must not vote again under its old
-//! number. So an agent that comes without its state gets a fresh number even where its name is known, and it gets one
-//! only if no agent lives under the old.
+//! A node ID is assigned to only one agent, because a voter that has lost its votes must not vote again under its old
+//! ID. An agent without its state therefore gets a new ID even if its name is known, and only if no other agent is
+//! running under the old ID.
 
 use super::node::{Node, Refusal, wall_time};
 use super::removal;
@@ -15,7 +15,7 @@ use std::time::Duration;
 const HELLO_DEADLINE: Duration = Duration::from_secs(2);
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Answers `request`; this node leads.
+/// Answers a join request. This node must be the Raft leader.
 pub(super) async fn admit(node: &Node, request: &JoinRequest) -> JoinReply {
     let answer = match decide(node, request).await {
         Ok(number) => join_reply::Answer::Admitted(Admission {
@@ -34,7 +34,7 @@ async fn decide(node: &Node, request: &JoinRequest) -> Result<NodeId, Refusal> {
     let member: Member = wire::from_json(&request.member, "member")
         .map_err(|error| Refusal::conflict("unreadable", error.to_string()))?;
     if member.http.is_empty() {
-        // Whether a number is still to be had shows in the address that its agent tells.
+        // The HTTP address is required, because an empty one marks a node ID as unclaimed.
         return Err(Refusal::conflict(
             "no-http-address",
             format!("node \"{}\" did not report its HTTP address", member.name),
@@ -66,7 +66,7 @@ async fn decide(node: &Node, request: &JoinRequest) -> Result<NodeId, Refusal> {
     };
     refuse_if_another_has_the_name(node, known, request.start_id).await?;
     if is_waiting(node, number, known) {
-        // From now on the number is taken: the addresses are known.
+        // Recording the addresses marks the node ID as claimed.
         node.propose_here(Command::AnnounceMember { node: number, member }, PROPOSE_DEADLINE)
             .await?;
         return Ok(number);
@@ -87,8 +87,8 @@ async fn decide(node: &Node, request: &JoinRequest) -> Result<NodeId, Refusal> {
     }
 }
 
-/// Whether the number was given by `pgctl member add` and no agent has taken it up yet. An agent that does so tells
-/// its addresses first.
+/// Returns whether `pgctl member add` reserved the ID and no agent has claimed it yet. An agent claims it by announcing
+/// its addresses.
 fn is_waiting(node: &Node, number: NodeId, known: &Member) -> bool {
     known.http.is_empty()
         && node
@@ -99,8 +99,8 @@ fn is_waiting(node: &Node, number: NodeId, known: &Member) -> bool {
             .is_none()
 }
 
-/// An agent that lives under the name, other than the one that asks, keeps it. The address where it was last is asked;
-/// where nobody answers there, nobody can tell.
+/// Rejects the request if another agent is running under the member's name at its last known address. Also rejects it
+/// if that address does not respond, because such an agent cannot be ruled out.
 async fn refuse_if_another_has_the_name(node: &Node, known: &Member, start_id: u64) -> Result<(), Refusal> {
     let (name, address) = (&known.name, &known.peer);
     let hello = HelloRequest {
@@ -109,7 +109,7 @@ async fn refuse_if_another_has_the_name(node: &Node, known: &Member, start_id: u
     };
     match node.channels.hello(address, hello, HELLO_DEADLINE).await {
         Ok(told) if told.start_id == start_id => Ok(()),
-        // The address has passed to somebody else.
+        // The address now belongs to a different node.
         Ok(told) if told.name != *name || told.cluster_name != node.cluster_name => Ok(()),
         Ok(_) => Err(Refusal::conflict(
             "name-in-use",

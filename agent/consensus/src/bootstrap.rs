@@ -1,9 +1,9 @@
-//! Making a cluster out of nodes of which none belongs to one.
+//! Bootstraps a cluster from nodes that belong to none.
 //!
-//! Only one node may do it: the first by name in a member list that all of them have. It writes its own identity first,
-//! with a new UUID for the cluster, then gives each of the others theirs, and only when all have one does it start the
-//! Raft group. A crash in between leaves an identity that says where to go on; a second cluster cannot come of it,
-//! because no node takes on another identity.
+//! Only the founder may do so: the first node by name in a member list that all of them share. It first stores its own
+//! identity, with a new cluster UUID, then assigns the others theirs, and starts the Raft group only when all have one.
+//! After a crash, the stored identity lets it resume. A second cluster cannot result, because no node ever accepts
+//! another identity.
 
 use super::config::InitialMember;
 use super::identity::{FORMAT, Identity};
@@ -20,7 +20,7 @@ use std::time::Duration;
 const ADOPT_DEADLINE: Duration = Duration::from_secs(2);
 const AGAIN: Duration = Duration::from_millis(300);
 
-/// The identity of the founder of a new cluster of these members, of which it is itself the first.
+/// Creates the founder's identity for a new cluster of these members. The founder is the first of them.
 pub(super) fn new_identity(members: Vec<Member>) -> Identity {
     let founding_members: BTreeMap<NodeId, Member> = members
         .into_iter()
@@ -40,7 +40,7 @@ pub(super) fn new_identity(members: Vec<Member>) -> Identity {
     }
 }
 
-/// Gives every other founding member its identity; returns when all have it.
+/// Assigns every other initial member its identity, and retries until all have accepted.
 pub(super) async fn adopt_others(room: &Room, identity: &Identity) {
     loop {
         let others = identity
@@ -89,7 +89,8 @@ async fn adopt(room: &Room, identity: &Identity, number: NodeId, member: &Member
     }
 }
 
-/// SHA-256, in hex, of a member list in the order of the names: two nodes found a cluster only if they mean the same.
+/// Returns the hexadecimal SHA-256 of a member list sorted by name. Nodes bootstrap a cluster together only if their
+/// hashes match.
 pub(super) fn members_hash(sorted: &[InitialMember]) -> String {
     hex(&Sha256::digest(wire::to_json(&sorted)))
 }

@@ -1,4 +1,4 @@
-//! Connections to other agents: one kept HTTP/2 connection for each address.
+//! Connections to the other agents: one cached HTTP/2 connection per address.
 
 use agent_core::units::Span;
 use agent_ports::links::Connector;
@@ -11,15 +11,15 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-/// No message between agents is longer, bytes.
+/// The maximum size of a message between agents.
 pub const MESSAGE_MAX: usize = 256 << 20;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection on which calls run into their deadlines and nothing has come for this long is thrown away: while TCP
-/// waits longer and longer to send again, a new connection would get through at once.
+/// After a call times out, a connection without a reply for this long is dropped. TCP backs off its retransmissions
+/// exponentially, while a new connection would get through immediately.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// The connections of one agent. Clones share them.
+/// The connection cache of one agent. Clones share it.
 #[derive(Clone)]
 pub struct PeerChannels {
     connector: Connector,
@@ -28,29 +28,29 @@ pub struct PeerChannels {
 
 struct Kept {
     channel: Channel,
-    /// When it was made, or last brought an answer.
+    /// When the connection was created or last delivered a reply.
     alive: Instant,
 }
 
-/// A call that brought no answer.
+/// The reason why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The other side never got it.
+    /// The peer did not receive the request.
     #[error("could not connect to {address}: {detail}")]
     Unreachable { address: String, detail: String },
-    /// The other side answered with a refusal.
+    /// The peer rejected the request.
     #[error("{address} rejected the request: {detail}")]
     Refused { address: String, detail: String },
-    /// The other side may have got it.
+    /// The peer may have received the request.
     #[error("{address} did not respond within {}", Span(*waited))]
     Timeout { address: String, waited: Duration },
-    /// The other side may have got it.
+    /// The peer may have received the request.
     #[error("connection to {address} was lost: {detail}")]
     Broken { address: String, detail: String },
 }
 
 impl PeerChannels {
-    /// None yet; `connector` will open them.
+    /// Creates an empty cache, whose connections `connector` opens on demand.
     #[must_use]
     pub fn new(connector: Connector) -> PeerChannels {
         PeerChannels {
@@ -62,7 +62,8 @@ impl PeerChannels {
     /// Makes one call to the agent at `address` (`host:port`).
     ///
     /// # Errors
-    /// No answer came within `deadline`, and whether the other side may have got the call.
+    /// Fails if the call is rejected or gets no reply within `deadline`. The variant shows whether the peer may have
+    /// received it.
     pub async fn call<T, F>(
         &self,
         address: &str,
@@ -89,10 +90,7 @@ impl PeerChannels {
         }
     }
 
-    /// Asks the agent at `address` who it is.
-    ///
-    /// # Errors
-    /// As [`PeerChannels::call`].
+    /// Requests the identity of the agent at `address`.
     pub async fn hello(
         &self,
         address: &str,
@@ -171,7 +169,7 @@ fn failure(address: &str, status: &Status) -> CallError {
     let detail = causes.join(": ");
     match status.code() {
         _ if never_sent => CallError::Unreachable { address, detail },
-        // The codes that this house's own handlers answer with when they did nothing.
+        // pgctl's handlers return these codes only if they have changed nothing.
         Code::FailedPrecondition | Code::InvalidArgument | Code::Unimplemented => {
             CallError::Refused { address, detail }
         }

@@ -1,4 +1,4 @@
-//! What the consensus room needs to know to start.
+//! The startup configuration of the consensus layer, and Raft's timing parameters.
 
 use agent_core::cluster::{Member, OtherSite, Settings};
 use agent_core::ids::NodeId;
@@ -8,71 +8,72 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Everything that [`ConsensusRoom::open`](super::ConsensusRoom::open) needs.
+/// The arguments of [`ConsensusRoom::open`](super::ConsensusRoom::open).
 #[derive(Debug, Clone)]
 pub struct StartConfig {
-    /// The agent's own directory; created if it is missing. Holds `identity.json`, `raft.log` and `raft.snapshot`.
+    /// The agent's state directory, which is created if missing. It holds `identity.json`, `raft.log` and
+    /// `raft.snapshot`.
     pub state_dir: PathBuf,
-    /// The operator's name for the cluster. A peer of another name is never joined.
+    /// The configured cluster name. This node never joins a cluster with another name.
     pub cluster_name: String,
-    /// This node as the cluster shall know it: its name, its kind and its addresses, all of them set.
+    /// This node's member record. Its name, kind and addresses must all be set.
     pub member: Member,
-    /// The members that the configuration lists, this node among them where it is a founder.
+    /// The members listed in the configuration. They include this node if it takes part in the bootstrap.
     pub members: Vec<InitialMember>,
-    /// The settings of a cluster that this node founds.
+    /// The initial settings, if this node bootstraps the cluster.
     pub settings: Settings,
-    /// A cluster that this node founds lets no client in.
+    /// A cluster that this node bootstraps initially rejects clients.
     pub refuses_clients: bool,
-    /// Its database is brought, and none is made.
+    /// A cluster that this node bootstraps waits for an existing data directory instead of running `initdb`.
     pub awaits_data: bool,
     /// This node never bootstraps a cluster.
     pub join_only: bool,
-    /// It follows that one from its beginning.
+    /// The source cluster, if this node bootstraps a standby cluster.
     pub follows: Option<OtherSite>,
     /// Replaces the Raft timing that the cluster's lease timing implies. For tests.
     pub timing: Option<RaftTiming>,
-    /// A number that no other start of this or any other agent has, whatever became of its state: drawn at random.
+    /// A random number that identifies this start of the agent, even if its state was lost or copied.
     pub start_id: u64,
-    /// How the other agents are reached.
+    /// Opens connections to the other agents.
     pub connector: Connector,
 }
 
-/// One member as the configuration lists it.
+/// One member, as listed in the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct InitialMember {
     pub name: String,
     /// `host:port` of the agent's gRPC port.
     pub peer: String,
-    /// Has no PostgreSQL.
+    /// Whether the member is a witness, which runs no PostgreSQL.
     pub witness: bool,
 }
 
-/// How fast Raft notices that its leader is gone. A node stands for election when it has heard of no leader for
-/// `election_max` plus a random time between `election_min` and `election_max`.
+/// Raft's failure detection timing. A node starts an election when it has not heard from a leader for `election_max`
+/// plus a random time between `election_min` and `election_max`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftTiming {
-    /// Time between two heartbeats; shorter than `election_min`.
+    /// The heartbeat interval, which must be shorter than `election_min`.
     pub heartbeat: Duration,
     pub election_min: Duration,
-    /// Longer than `election_min`. Also how long the leader counts on a majority's last answer.
+    /// Must be longer than `election_min`. It is also how long the leader relies on a majority's last reply.
     pub election_max: Duration,
 }
 
 impl RaftTiming {
-    /// Within one region.
+    /// For a cluster within one region.
     pub const LAN: RaftTiming = RaftTiming {
         heartbeat: Duration::from_millis(200),
         election_min: Duration::from_millis(300),
         election_max: Duration::from_millis(600),
     };
-    /// Between regions.
+    /// For a cluster that spans regions.
     pub const WAN: RaftTiming = RaftTiming {
         heartbeat: Duration::from_millis(500),
         election_min: Duration::from_millis(1_500),
         election_max: Duration::from_millis(3_000),
     };
 
-    /// The Raft timing that suits a lease timing.
+    /// Returns the Raft timing that suits a lease timing.
     #[must_use]
     pub fn for_lease(lease: &Timing) -> RaftTiming {
         if lease.is_wan() {
@@ -82,9 +83,9 @@ impl RaftTiming {
         }
     }
 
-    /// These times as one node of a group uses them: each has a part of the time between `election_min` and `election_max` for
-    /// itself, so that two nodes do not stand at the same moment and split the votes, which would cost one more such time. Nodes
-    /// whose numbers differ by a multiple of [`SLOTS`] share a part.
+    /// Narrows the election timeout to this node's slot between `election_min` and `election_max`. Two nodes then do
+    /// not start an election at the same moment and split the vote, which would cost another timeout. Nodes whose IDs
+    /// differ by a multiple of [`SLOTS`] share a slot.
     #[must_use]
     pub fn of_node(self, node: NodeId) -> RaftTiming {
         let part = (self.election_max - self.election_min) / SLOTS;
@@ -97,10 +98,10 @@ impl RaftTiming {
         }
     }
 
-    /// Raft's own configuration for these times.
+    /// Builds the openraft configuration for this timing.
     ///
     /// # Errors
-    /// The times contradict each other.
+    /// Fails if the timing values are inconsistent.
     pub fn raft_config(&self, cluster_name: &str) -> Result<openraft::Config, openraft::ConfigError> {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         openraft::Config {
@@ -108,19 +109,19 @@ impl RaftTiming {
             heartbeat_interval: ms(self.heartbeat),
             election_timeout_min: ms(self.election_min),
             election_timeout_max: ms(self.election_max),
-            // Without it a node that was cut off raises the term when it is back, and unseats a good leader.
+            // Without pre-vote, a node that returns from a partition raises the term and deposes a healthy leader.
             enable_pre_vote: Some(true),
-            // Without it a leader that sends but hears nothing keeps its followers from electing another, for ever.
+            // Without this, a leader that can send but not receive would keep its followers from ever electing another.
             quorum_loss_probe_interval: Some(ms(self.election_max).saturating_mul(2)),
-            // A restarted leader's state machine may lie behind what it had shown before: it must be elected anew.
+            // A restarted leader's state machine may be behind the state that it had exposed, so it must be reelected.
             enable_leader_restore: Some(false),
-            // A log that is shorter than it was has forgotten what it acknowledged: never to be accepted.
+            // A follower whose log has shrunk has lost entries that it acknowledged, which must never be accepted.
             allow_log_reversion: None,
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
             max_in_snapshot_log_to_keep: LOG_KEPT,
             replication_lag_threshold: SNAPSHOT_EVERY + LOG_KEPT,
             install_snapshot_timeout: 10_000,
-            // The defaults reserve room for far more requests than a cluster's control plane ever sees.
+            // The defaults reserve memory for far more requests than a control plane receives.
             api_channel_size: Some(1_024),
             notification_channel_size: Some(4_096),
             ..openraft::Config::default()
@@ -135,12 +136,11 @@ impl Default for RaftTiming {
     }
 }
 
-/// How many nodes have election times of their own; a group has seldom more voters.
+/// The number of distinct election slots. A group rarely has more voters.
 const SLOTS: u32 = 5;
 /// A snapshot is taken after this many entries.
 const SNAPSHOT_EVERY: u64 = 2_000;
-/// This many entries of those in the snapshot stay in the log, so that a node that was away for a moment needs no
-/// snapshot.
+/// This many entries stay in the log after a snapshot, so that a briefly absent node needs no snapshot.
 const LOG_KEPT: u64 = 500;
 
 #[cfg(test)]
@@ -170,7 +170,7 @@ mod tests {
             for pair in stands.windows(2) {
                 assert!(pair[0].1 + part <= pair[1].0, "{pair:?}");
             }
-            // A leader counts on a majority's answers for at most this long.
+            // A leader relies on a majority's replies for at most this long.
             assert!(timing.election_max <= stands[0].0, "{stands:?}");
             for id in 1..=5 {
                 assert!(timing.of_node(NodeId(id)).raft_config("c").is_ok());

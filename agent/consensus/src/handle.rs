@@ -1,4 +1,4 @@
-//! The port [`Consensus`] of this node: proposing through whichever node leads.
+//! Implements the [`Consensus`] trait. Proposals are forwarded to the current Raft leader.
 
 use super::channels::CallError;
 use super::clone_check::{self, CloneError, SightingSource};
@@ -23,19 +23,20 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// A change of the members, from the request to the answer.
+/// The timeout of a membership change.
 const MEMBER_DEADLINE: Duration = Duration::from_secs(15);
-/// How long one node is waited for before the next is tried.
+/// How long to wait for one node before trying the next.
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// With less time left nothing is tried again: it could only end without an answer, which might have been taken for all that is known.
+/// With less time left, no retry is made. It could only time out, which would turn a definite failure into an unknown
+/// outcome.
 const LEAST: Duration = Duration::from_millis(100);
-/// How long an answer is kept back for this node's own copy of the state.
+/// How long a reply is delayed for the local state to include the change.
 const CATCH_UP: Duration = Duration::from_secs(1);
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
-/// How long to wait for a Raft leader before looking again.
+/// The delay between attempts to reach the Raft leader.
 const AGAIN: Duration = Duration::from_millis(20);
 
-/// Consensus as the rest of the agent uses it. Clones share it.
+/// The agent's handle to the consensus layer. Clones share the same Raft node.
 #[derive(Clone)]
 pub struct ConsensusHandle {
     room: Arc<Room>,
@@ -59,7 +60,8 @@ impl ConsensusHandle {
         }
     }
 
-    /// Sets the observations that this agent offers for the clone checks of others. Only the first call has an effect.
+    /// Sets the source of the observations that other agents use for their clone checks. Only the first call has an
+    /// effect.
     pub fn share_sightings(&self, source: SightingSource) {
         self.node.sightings.get_or_init(|| source);
     }
@@ -69,39 +71,40 @@ impl ConsensusHandle {
         clone_check::watch(&self.room, &self.node, incarnation).await
     }
 
-    /// Whether Raft works on this node. [`RaftHealth::Stopped`] is a reason to fence.
+    /// Returns the health of Raft on this node. [`RaftHealth::Stopped`] is a reason to fence.
     #[must_use]
     pub fn health(&self) -> watch::Receiver<RaftHealth> {
         self.health.clone()
     }
 
-    /// What this agent was sent and does not understand. It can follow the cluster no further, and is to end.
+    /// Returns the data that this agent received but is too old to understand, if any. The agent can then no longer
+    /// follow the cluster, and must exit.
     #[must_use]
     pub fn too_old(&self) -> Option<TooOld> {
         self.node.too_old.get().cloned()
     }
 
-    /// The cluster's UUID.
+    /// Returns the cluster's UUID.
     #[must_use]
     pub fn cluster_id(&self) -> &str {
         &self.node.identity.cluster_id
     }
 
-    /// Hands the Raft leadership to another voter, if this node has it; before a planned end of the agent.
+    /// Transfers Raft leadership to another voter if this node is the leader. Call it before a planned shutdown.
     pub async fn give_leadership_away(&self) {
         let metrics = self.node.metrics();
         if metrics.current_leader == Some(self.node.id().0)
             && let Some(successor) = super::membership::best_successor(&metrics, self.node.id())
         {
-            // The worst that can happen is an election.
+            // A failed transfer only costs an election.
             drop(self.node.raft().trigger().transfer_leader(successor.0).await);
         }
     }
 
-    /// Ends Raft on this node, writes out what is pending, and frees the state directory.
+    /// Stops Raft on this node, flushes pending writes, and unlocks the state directory.
     pub async fn shutdown(&self) {
         self.node.shutting_down.store(true, Ordering::SeqCst);
-        // The core may have ended by itself; its tasks are gone then as well.
+        // An error means that the core has already stopped, along with its tasks.
         drop(self.node.raft().shutdown().await);
         self.disk.close().await;
     }
@@ -118,7 +121,7 @@ impl ConsensusHandle {
             true => self.node.view.state().members.keys().copied().collect(),
             false => Vec::new(),
         };
-        // The leader would have to start an interrupted removal over.
+        // Do not cut a removal short, because the leader would have to start it over.
         let attempt = match change {
             Change::RemoveMember { .. } => deadline,
             Change::Propose(_) | Change::AddMember { .. } => ATTEMPT,
@@ -155,11 +158,11 @@ impl ConsensusHandle {
         }
     }
 
-    /// Waits until this node, too, has applied its log up to `index`, so that whoever was told that a change is made can
-    /// see it here; not for long, since the change is made all the same.
+    /// Waits briefly until this node has applied its log up to `index`, so that the caller can see its change locally.
+    /// The change is committed either way.
     async fn catch_up(&self, index: u64) {
         let until = Instant::now() + CATCH_UP;
-        // A node that is behind for longer shows what it knows, and says how far it is.
+        // A node that lags for longer serves its older state, and reports its applied index.
         while self.node.view.applied_index() < index && Instant::now() < until {
             tokio::time::sleep(LOOK_AGAIN).await;
         }
@@ -223,7 +226,7 @@ impl ConsensusHandle {
     }
 }
 
-/// A core that does not answer for so long is taken for dead.
+/// A Raft core that has not responded for this long is considered dead.
 const SILENT_FOR_GOOD: Duration = Duration::from_secs(10);
 
 impl Consensus for ConsensusHandle {

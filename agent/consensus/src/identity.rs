@@ -1,4 +1,4 @@
-//! Who this node is: which cluster it belongs to, and under which number. Written once.
+//! This node's identity: its cluster and its node ID. The identity file is written once.
 
 use super::store::{self, OpenError};
 use agent_core::cluster::Member;
@@ -12,23 +12,23 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 
-/// The file in the state directory.
+/// The name of the identity file in the state directory.
 pub const IDENTITY_FILE: &str = "identity.json";
 
-/// A node's place in its cluster.
+/// A node's identity within its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The version of this file's form.
+    /// The file's format version.
     pub format: u32,
     /// The cluster's UUID.
     pub cluster_id: String,
     pub node_id: NodeId,
     pub name: String,
-    /// Every founding member by number; empty on a node that joined later. Whoever leads first makes the first entry of
-    /// the replicated state from it.
+    /// The initial members by node ID, or empty on a node that joined later. The first Raft leader creates the first
+    /// entry of the replicated state from it.
     #[serde(default)]
     pub founding_members: BTreeMap<NodeId, Member>,
-    /// This node chose the cluster's UUID and gives the others theirs.
+    /// Whether this node chose the cluster's UUID and assigns the others their identities.
     #[serde(default)]
     pub founder: bool,
 }
@@ -37,7 +37,7 @@ pub(super) const FORMAT: u32 = 2;
 /// The last format whose files carry no checksum.
 const UNSEALED_FORMAT: u32 = 1;
 
-/// Why an identity could not be taken on.
+/// The reason why an identity could not be assigned.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error("this node is already node {} of cluster {}", .0.node_id, .0.cluster_id)]
@@ -46,20 +46,20 @@ pub enum IdentityError {
     Io { path: PathBuf, source: io::Error },
 }
 
-/// The identity of this node, once it has one.
+/// Holds and persists the identity of this node, once it has one.
 #[derive(Debug)]
 pub struct IdentityCard {
     directory: PathBuf,
-    /// Held while the file is written, so that of two who would give this node an identity one is refused.
+    /// Held while the file is written, so that of two concurrent assignments one is rejected.
     writing: Mutex<()>,
     known: watch::Sender<Option<Arc<Identity>>>,
 }
 
 impl IdentityCard {
-    /// Reads the file, if there is one. `name` is the node's name by its configuration.
+    /// Loads the identity file, if it exists. `name` is the node's configured name.
     ///
     /// # Errors
-    /// The file is damaged, or it belongs to a node of another name.
+    /// Fails if the file is damaged, has a newer format, or belongs to a node with another name.
     pub(super) fn open(directory: &Path, name: &str) -> Result<IdentityCard, OpenError> {
         let path = || directory.join(IDENTITY_FILE).display().to_string();
         let bytes = store::read_file(directory, IDENTITY_FILE).map_err(|source| OpenError::Io {
@@ -99,22 +99,21 @@ impl IdentityCard {
         })
     }
 
-    /// The identity, if this node has one.
     #[must_use]
     pub fn get(&self) -> Option<Arc<Identity>> {
         self.known.borrow().clone()
     }
 
-    /// Sees when this node gets one.
+    /// Returns a channel that changes when this node gets its identity.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Option<Arc<Identity>>> {
         self.known.subscribe()
     }
 
-    /// Takes on `identity`, durably. Taking on the same again is no error.
+    /// Durably stores `identity`. Repeating the same assignment succeeds.
     ///
     /// # Errors
-    /// This node has another identity, or the file could not be written; it then has none.
+    /// Fails if this node already has another identity, or if the file cannot be written, which leaves it without one.
     pub async fn take(&self, identity: Identity) -> Result<(), IdentityError> {
         let _writing = self.writing.lock().await;
         if let Some(known) = self.get() {
@@ -139,7 +138,7 @@ impl IdentityCard {
     }
 }
 
-/// The identity in a file's `bytes`, or what is wrong with them.
+/// Parses an identity file and verifies its checksum.
 fn read(bytes: &[u8]) -> Result<Identity, String> {
     let (text, sealed) = match sealed::open(bytes) {
         Sealed::Whole(text) => (text.as_bytes(), true),
@@ -153,7 +152,7 @@ fn read(bytes: &[u8]) -> Result<Identity, String> {
     Ok(identity)
 }
 
-/// An identity and a log belong together: either alone means that the other was lost.
+/// Rejects a Raft log without an identity file, which means that the identity was lost.
 pub(super) fn check_against_log(
     directory: &Path,
     identity: Option<&Identity>,

@@ -1,10 +1,10 @@
-//! How a node without an identity gets one: from the cluster that its configuration names, or by founding that cluster
-//! together with the others.
+//! Obtains an identity for a node that has none, by joining the configured cluster or by bootstrapping it with the
+//! other members.
 //!
-//! * Some member belongs to a cluster: this node asks to be let in ([`super::admission`] answers).
-//! * All members answer, none belongs to a cluster, all have the same member list: the first by name founds one
-//!   ([`super::founding`]), and the others wait to be adopted.
-//! * Anything else: it waits, and says for whom and why.
+//! * If any member belongs to a cluster, this node asks to join ([`super::admission`] answers).
+//! * If all members respond, none belongs to a cluster, and all have the same member list, the first by name bootstraps
+//!   one ([`super::bootstrap`]). The others wait to be assigned their identities.
+//! * Otherwise this node waits, and reports the reasons.
 
 use super::bootstrap;
 use super::config::{InitialMember, StartConfig};
@@ -48,13 +48,13 @@ pub(super) async fn obtain_identity(room: &Room) -> Result<Arc<Identity>, Identi
         };
         tokio::select! {
             done = round => done?,
-            // Another node founded the cluster and gave this one its place.
+            // The founder has assigned this node its identity.
             _ = adopted.changed() => {}
         }
     }
 }
 
-/// Takes on `identity`, unless another was given to this node a moment ago: then that one holds.
+/// Stores `identity`. If another was assigned concurrently, that one stays.
 async fn take(room: &Room, identity: Identity) -> Result<(), IdentityError> {
     match room.card.take(identity).await {
         Ok(()) | Err(IdentityError::Taken(_)) => Ok(()),
@@ -62,7 +62,7 @@ async fn take(room: &Room, identity: Identity) -> Result<(), IdentityError> {
     }
 }
 
-/// What each configured member said, by name.
+/// The reply of each configured member, by name.
 type Answers = BTreeMap<String, Result<HelloReply, String>>;
 
 async fn ask_around(room: &Room) -> Answers {
@@ -80,13 +80,13 @@ async fn ask_around(room: &Room) -> Answers {
 #[derive(Debug, PartialEq)]
 enum Next {
     Wait(Vec<String>),
-    /// Ask these, which belong to the cluster.
+    /// Ask to join at these addresses, whose agents belong to the cluster.
     Join(Vec<String>),
-    /// Found a cluster of these, in this order.
+    /// Bootstrap a cluster of these members, in this order.
     Found(Vec<Member>),
 }
 
-/// What follows from the answers. Touches nothing, so that each case can be tested.
+/// Decides the next step from the replies. It is pure, so that each case can be tested.
 fn next(config: &StartConfig, members: &[InitialMember], members_hash: &str, answers: &Answers) -> Next {
     let me = &config.member.name;
     let mut reasons = Vec::new();
@@ -188,7 +188,7 @@ fn list<'a>(members: impl Iterator<Item = (&'a String, &'a String, bool)>) -> St
     format!("[{}]", each.join(", "))
 }
 
-/// Asks the members in turn until one has an answer.
+/// Sends a join request to each member in turn, until one admits this node.
 async fn join_one_of(room: &Room, addresses: &[String]) -> Result<(), IdentityError> {
     let mut reasons = BTreeSet::new();
     for address in addresses {
@@ -299,7 +299,7 @@ mod tests {
         }
     }
 
-    /// What `me` does when the three answer so.
+    /// Returns the next step of `me` for the three members' replies after `change`.
     fn next_of(me: &str, change: impl Fn(&mut Answers)) -> Next {
         let mut answers: Answers = ["n1", "n2", "n3"]
             .map(|name| (name.to_owned(), Ok(unbound(name))))

@@ -1,23 +1,24 @@
-//! The consensus room: what the cluster has agreed on, and how it agrees.
+//! Replicates the cluster state among the agents with Raft.
 //!
-//! It owns the Raft group of the agents: this node's votes, log and snapshot on disk, its messages to the other
-//! agents, its place in the group, and the replicated state that follows from the log. *Raft leader* and *term* are
-//! words of this room only. It knows nothing of PostgreSQL and nothing of leases: a Raft leader has no right to write.
+//! This crate owns this node's vote, log and snapshot on disk, its messages to the other agents, its membership in the
+//! Raft group, and the state that results from applying the log. The notions *Raft leader* and *term* stay within this
+//! crate. It is independent of PostgreSQL and of leases: being the Raft leader gives no right to accept writes.
 //!
 //! Invariants:
 //!
 //! * **C-1** Nothing is acknowledged to a peer that a crash of this node could undo ([`store`]).
-//! * **C-2** A number is given to one agent, once. An agent without its state gets a fresh one (`admission.rs`,
+//! * **C-2** A node ID is assigned to one agent, once. An agent that has lost its state gets a new one (`admission.rs`,
 //!   `identity.rs`).
-//! * **C-3** A cluster is founded once: by the first of a member list that all its members share (`bootstrap.rs`).
-//! * **C-4** A message of another cluster, or for another number, changes nothing (`rpc.rs`).
-//! * **C-5** Applying an entry reads nothing but the entry and the state (`state_machine.rs`).
-//! * **C-6** A Raft core that has stopped or does not answer is reported, never mistaken for a quiet one
-//!   (`supervisor.rs`).
-//! * **C-7** An agent that is sent, or finds on its disk, what only newer ones understand says so and ends (`too_old.rs`).
-//! * **C-8** A copy of a state directory does not join the cluster next to its original (`clone_check`).
+//! * **C-3** A cluster is bootstrapped once, by the first node of a member list that all its members share
+//!   (`bootstrap.rs`).
+//! * **C-4** A message for another cluster or another node ID changes nothing (`rpc.rs`).
+//! * **C-5** Applying an entry depends only on the entry and the state (`state_machine.rs`).
+//! * **C-6** A stopped or unresponsive Raft core is reported, and never mistaken for an idle one (`supervisor.rs`).
+//! * **C-7** An agent that receives or loads data that only newer versions understand reports that and exits
+//!   (`version_check.rs`).
+//! * **C-8** A copy of a state directory cannot join the cluster alongside its original (`clone_check`).
 //!
-//! Where to begin: [`ConsensusRoom`] (`startup.rs`), then [`ConsensusHandle`] (`handle.rs`).
+//! Start reading at [`ConsensusRoom`] (`startup.rs`), then [`ConsensusHandle`] (`handle.rs`).
 
 mod admission;
 mod bootstrap;

@@ -1,8 +1,7 @@
-//! Keeping Raft's membership in step with the members of the replicated state.
+//! Reconciles Raft's membership with the members of the replicated state.
 //!
-//! The replicated state says who shall be a member; whoever leads makes Raft's group follow, one change at a time, for
-//! as long as the two differ. There is nothing to resume: a leader that dies in the middle leaves a difference behind,
-//! and the next one sees it.
+//! The replicated state is authoritative. The Raft leader changes the Raft group one step at a time until the two
+//! match. No progress needs to be stored: if a leader fails midway, the next one sees the remaining difference.
 
 use super::node::{Node, Refusal, refusal, wall_time};
 use super::types::{RaftNode, RaftTypes};
@@ -16,32 +15,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A change that no majority has acknowledged by then is left to the next round.
+/// A change that a majority has not acknowledged within this time is left to the next round.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(5);
 const HELLO_DEADLINE: Duration = Duration::from_secs(1);
-/// A learner that lacks no more than this many entries becomes a voter.
+/// A learner that is at most this many entries behind becomes a voter.
 const CAUGHT_UP: u64 = 100;
-/// How often the two are compared while nothing calls for it.
+/// How often the two are compared while the state does not change.
 const ROUND: Duration = Duration::from_millis(500);
 
-/// What has to be done next to bring Raft's group in line.
+/// A step that brings the Raft group closer to the replicated member list.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// A change was left half-way.
+    /// Complete a change that was left in a joint configuration.
     Finish,
-    /// Not a member any more.
+    /// Remove a node that is no longer a member.
     Remove { node: NodeId },
-    /// A member that is not in the group; its agent must be there first.
+    /// Add a member as a learner, once its agent responds.
     Admit { node: NodeId },
-    /// A learner that has caught up.
+    /// Make a learner that has caught up a voter.
     Promote { node: NodeId },
 }
 
-/// Runs until the agent ends. Does nothing where this node does not lead.
+/// Runs until the agent exits. Acts only while this node is the Raft leader.
 pub(super) async fn keep_in_step(node: Arc<Node>) {
     let mut states = node.view.watch();
     loop {
-        // Either a new state, or a look round all the same: a learner catches up without any new state.
+        // Also wake up periodically, because a learner catches up without any state change.
         drop(tokio::time::timeout(ROUND, states.changed()).await);
         if states.has_changed().is_err() {
             return;
@@ -63,7 +62,7 @@ pub(super) async fn keep_in_step(node: Arc<Node>) {
     }
 }
 
-/// Makes one change. False if there is nothing that could be done now.
+/// Makes one change. Returns `false` if none is possible now.
 async fn one_step(node: &Node) -> Result<bool, Refusal> {
     if node.view.state().cluster_id.is_empty() {
         return found(node).await;
@@ -117,7 +116,7 @@ async fn one_step(node: &Node) -> Result<bool, Refusal> {
     Ok(false)
 }
 
-/// Where Raft's group and the replicated state differ.
+/// Lists the steps for each difference between the Raft group and the replicated state.
 fn steps(state: &ClusterState, metrics: &RaftMetrics<RaftTypes>) -> Vec<Step> {
     let group = metrics.membership_config.membership();
     if group.get_joint_config().len() > 1 {
@@ -153,7 +152,7 @@ fn caught_up(metrics: &RaftMetrics<RaftTypes>, node: NodeId) -> bool {
     has.is_some_and(|has| has.index + CAUGHT_UP >= metrics.last_log_index.unwrap_or_default())
 }
 
-/// The reply of the agent at `member`'s address, if that agent belongs to this cluster.
+/// Returns the reply of the agent at `member`'s address, if that agent belongs to this cluster.
 pub(super) async fn hello(node: &Node, member: &Member) -> Option<HelloReply> {
     let hello = HelloRequest {
         cluster_name: node.cluster_name.clone(),
@@ -173,7 +172,7 @@ async fn agent_is_there(node: &Node, id: NodeId, member: &Member) -> bool {
         .is_some_and(|reply| reply.node_id == id.0)
 }
 
-/// Makes the first entry of the replicated state.
+/// Proposes the first entry of the replicated state.
 async fn found(node: &Node) -> Result<bool, Refusal> {
     let members = node.identity.founding_members.clone();
     if members.is_empty() {
@@ -220,12 +219,12 @@ async fn promote(node: &Node, learner: NodeId, member: &Member) -> Result<bool, 
     Ok(true)
 }
 
-/// The voter beside `me` that has the most of the log.
+/// Returns the voter other than `me` with the longest replicated log.
 pub(super) fn best_successor(metrics: &RaftMetrics<RaftTypes>, me: NodeId) -> Option<NodeId> {
     best_successor_among(metrics, |id| id != me)
 }
 
-/// The eligible voter that has the most of the log.
+/// Returns the eligible voter with the longest replicated log.
 pub(super) fn best_successor_among(
     metrics: &RaftMetrics<RaftTypes>,
     is_eligible: impl Fn(NodeId) -> bool,
@@ -240,7 +239,7 @@ pub(super) fn best_successor_among(
         .map(|(_, id)| NodeId(id))
 }
 
-/// One change of the membership, refused if another one came in between.
+/// Makes one membership change, unless the membership has changed since `seen`.
 pub(super) async fn change(
     node: &Node,
     seen: &RaftMetrics<RaftTypes>,
@@ -253,7 +252,7 @@ pub(super) async fn change(
     change_if(node, unchanged, members).await
 }
 
-/// A voter that the change removes stays a learner.
+/// Makes a membership change if `condition` holds. A voter that the change removes stays a learner.
 async fn change_if(
     node: &Node,
     condition: Precondition<RaftTypes>,
@@ -273,7 +272,7 @@ async fn change_if(
     }
 }
 
-/// Gives a new member its number, if this node leads.
+/// Adds a member and returns its new node ID. This node must be the Raft leader.
 pub(super) async fn add_here(
     node: &Node,
     request: RequestId,

@@ -1,4 +1,4 @@
-//! Raft's messages on their way to one peer.
+//! Implements openraft's network traits over gRPC.
 
 use super::channels::{CallError, PeerChannels};
 use super::state_machine::StateView;
@@ -18,12 +18,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long Raft waits before it tries an unreachable peer again. Constant: a peer that is back shall be heard at once.
+/// The delay before Raft retries an unreachable peer. It is constant, so that a returning peer is contacted
+/// immediately.
 const BACKOFF: Duration = Duration::from_millis(50);
-/// The shortest deadline of a message that makes the other side write to its disk.
+/// The minimum timeout of a message that makes the peer write to its disk.
 const WRITE_DEADLINE: Duration = Duration::from_millis(1_000);
 
-/// Makes a [`PeerNetwork`] for each peer.
+/// Creates a [`PeerNetwork`] for each peer.
 #[derive(Clone)]
 pub struct Network(Arc<Shared>);
 
@@ -57,11 +58,11 @@ impl RaftNetworkFactory<RaftTypes> for Network {
     }
 }
 
-/// The way to one peer.
+/// Sends Raft messages to one peer.
 pub struct PeerNetwork {
     shared: Arc<Shared>,
     target: u64,
-    /// Where the peer was when it was let in.
+    /// The peer's address when it was added to the Raft group.
     first_address: String,
 }
 
@@ -75,7 +76,7 @@ impl PeerNetwork {
         })
     }
 
-    /// Where the peer says that it is now.
+    /// Returns the address that the peer announced last.
     fn address(&self) -> String {
         let state = self.shared.view.state();
         state
@@ -116,8 +117,8 @@ impl RaftNetworkV2<RaftTypes> for PeerNetwork {
         rpc: AppendEntriesRequest<RaftTypes>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<RaftTypes>, RPCError<RaftTypes>> {
-        // A heartbeat that is late is useless; entries that are late because of a slow disk are not, and sending them
-        // again would only add to its load.
+        // A late heartbeat is useless. Entries that a slow disk delays are not, and resending them would only add to
+        // its load.
         let deadline = if rpc.entries.is_empty() {
             option.soft_ttl()
         } else {

@@ -1,4 +1,4 @@
-//! Raft at work on this node: proposing here, and knowing whether this node leads.
+//! The running Raft node: local proposals, and the check whether this node is the leader.
 
 use super::channels::PeerChannels;
 use super::clone_check::SightingSource;
@@ -18,27 +18,27 @@ use std::sync::{Arc, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 
-/// Raft on this node, and what belongs to it.
+/// The Raft instance of this node, with its shared state.
 pub(super) struct Node {
     pub identity: Arc<Identity>,
     pub cluster_name: String,
-    /// The settings of a cluster that this node founds.
+    /// The initial settings, if this node bootstraps the cluster.
     pub settings: Settings,
-    /// That cluster lets no client in.
+    /// A cluster that this node bootstraps initially rejects clients.
     pub refuses_clients: bool,
-    /// Its database is brought, and none is made.
+    /// A cluster that this node bootstraps waits for an existing data directory instead of running `initdb`.
     pub awaits_data: bool,
-    /// It follows that one from its beginning.
+    /// The source cluster, if this node bootstraps a standby cluster.
     pub follows: Option<OtherSite>,
     pub instance: std::sync::Mutex<Instance>,
     pub view: StateView,
     pub channels: PeerChannels,
     pub disk: Arc<DiskHealth>,
-    /// Held by whoever changes the membership.
+    /// Held for the duration of a membership change.
     pub membership: Mutex<()>,
     /// Whether this node is still a member.
     pub own_membership: watch::Sender<Membership>,
-    /// What its leader has sent and this agent does not understand.
+    /// Set if the leader has sent data that this agent is too old to understand.
     pub too_old: OnceLock<TooOld>,
     /// The agent has asked Raft to stop, so its exit is not an error.
     pub shutting_down: AtomicBool,
@@ -47,25 +47,25 @@ pub(super) struct Node {
     pub sightings: OnceLock<SightingSource>,
 }
 
-/// One run of Raft. A change of its timing starts another.
+/// One run of Raft. A change of its timing starts a new instance.
 pub(super) struct Instance {
     pub raft: Raft,
-    /// How long a leader may count on the last answer of a majority.
+    /// How long a leader may rely on the last reply of a majority.
     pub lease: Duration,
-    /// It is being replaced, so its exit is not an error.
+    /// The instance is being replaced, so its exit is not an error.
     pub is_restarting: bool,
 }
 
-/// Why a proposal to this node came to nothing, or may have.
+/// The reason why a proposal failed or may have failed.
 #[derive(Debug)]
 pub(super) enum Refusal {
-    /// The state machine said no.
+    /// The state machine rejected the command.
     Rejected(Rejected),
-    /// This node does not lead, or is not sure that it still does: nothing was done.
+    /// This node is not the leader, or cannot confirm that it still is. Nothing was changed.
     NotLeader { leader: Option<NodeId>, detail: String },
-    /// The proposal was taken, and its outcome is not known.
+    /// Raft accepted the proposal, but its outcome is unknown.
     Unknown { detail: String },
-    /// Raft has stopped on this node: nothing was done.
+    /// Raft has stopped on this node. Nothing was changed.
     Stopped { detail: String },
 }
 
@@ -112,7 +112,7 @@ impl Node {
         self.instance().raft.clone()
     }
 
-    /// Raft's metrics as they are now. The guard is let go at once: Raft's core waits for it.
+    /// Returns a copy of Raft's metrics. The borrow is released immediately, because it blocks Raft's core.
     pub fn metrics(&self) -> RaftMetrics<RaftTypes> {
         self.raft().metrics().borrow_watched().clone()
     }
@@ -121,8 +121,8 @@ impl Node {
         self.metrics().current_leader.map(NodeId)
     }
 
-    /// Whether this node is the Raft leader, a majority has answered it within the lease, and it has applied an entry
-    /// of its own term: only then is its state as new as any that was ever shown.
+    /// Returns whether this node is the Raft leader, has heard from a majority within its Raft lease, and has applied
+    /// an entry of its own term. Only then is its state at least as new as any state ever exposed.
     pub fn leads(&self) -> bool {
         let metrics = self.metrics();
         metrics.running_state.is_ok()
@@ -137,20 +137,20 @@ impl Node {
                 .is_some_and(|applied| applied.leader_id == metrics.vote.leader_id)
     }
 
-    /// Whether this node leads or has recently heard from a leader. [`Node::raft_leader`] can name a dead one.
+    /// Returns whether this node leads or has recently heard from a leader. [`Node::raft_leader`] can name a dead one.
     pub fn is_in_contact(&self) -> bool {
         const RECENT: Duration = Duration::from_secs(3);
         let last_append = *self.last_append.borrow();
         self.leads() || last_append.is_some_and(|at| at.elapsed() < RECENT)
     }
 
-    /// Whether this node is the only voter: then nobody answers it, and nobody has to.
+    /// Returns whether this node is the only voter, which needs no replies.
     fn is_the_majority(&self, metrics: &RaftMetrics<RaftTypes>) -> bool {
         let mut voters = metrics.membership_config.membership().voter_ids().peekable();
         voters.peek().is_some() && voters.all(|voter| voter == self.id().0)
     }
 
-    /// Why Raft no longer runs here, if so.
+    /// Returns the reason if Raft has stopped on this node.
     pub fn stopped(&self) -> Option<String> {
         if let Some(too_old) = self.too_old.get() {
             return Some(format!("the Raft leader has sent {too_old}"));
@@ -166,7 +166,7 @@ impl Node {
             .map(|fatal| fatal.to_string())
     }
 
-    /// Has `command` committed and applied, if this node leads.
+    /// Proposes `command` and waits until it is applied. This node must be the Raft leader.
     pub async fn propose_here(&self, command: Command, deadline: Duration) -> Result<Applied, Refusal> {
         if let Some(detail) = self.stopped() {
             return Err(Refusal::Stopped { detail });
@@ -197,11 +197,11 @@ impl Node {
     }
 }
 
-/// What Raft's own error means for whoever proposed.
+/// Converts an openraft error into the outcome of the proposal.
 pub(super) fn refusal(error: RaftError<RaftTypes, ClientWriteError<RaftTypes>>) -> Refusal {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => forward.into(),
-        // A membership change that does not fit any more; nothing was written.
+        // The membership change is no longer valid. Nothing was written.
         RaftError::APIError(
             error @ (ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)),
         ) => Refusal::NotLeader {
@@ -211,7 +211,7 @@ pub(super) fn refusal(error: RaftError<RaftTypes, ClientWriteError<RaftTypes>>) 
         RaftError::APIError(error @ ClientWriteError::LogEntryDiscarded(_)) => Refusal::Unknown {
             detail: error.to_string(),
         },
-        // Raft stopped with the proposal in its hands.
+        // Raft stopped after accepting the proposal.
         RaftError::Fatal(fatal) => Refusal::Unknown {
             detail: format!("Raft has stopped: {fatal}"),
         },

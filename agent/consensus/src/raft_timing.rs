@@ -1,8 +1,8 @@
 //! Derives Raft's timeouts from the replicated lease timing. They affect only availability, so nodes may differ.
 //!
 //! openraft fixes them when it starts, so a change restarts Raft within the agent. To its peers that is an ordinary
-//! restart. The new instance takes the log for durable, so it starts only after the old one's writes are. The lease, the
-//! state machine and its watchers are not affected.
+//! restart. The new instance assumes that the log is durable, so it starts only after the old one's writes are flushed.
+//! The lease, the state machine and its watchers are not affected.
 
 use super::config::RaftTiming;
 use super::membership::best_successor;
@@ -21,14 +21,15 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// A starting node passes through old settings while it applies its log.
+/// The delay before a timing change applies, because a starting node passes through old settings while it applies its
+/// log.
 const SETTLE: Duration = Duration::from_secs(2);
-/// A leader first offers its role to a follower, which has restarted by then.
+/// A leader waits longer, and first transfers leadership to a follower, which has restarted by then.
 const LEADER_SETTLE: Duration = Duration::from_secs(3);
 const TRANSFER: Duration = Duration::from_secs(1);
 
-/// The state after the snapshot and the whole log, or `None` on a node that has received neither. It may include
-/// uncommitted entries.
+/// Returns the state after the snapshot and the whole log, or `None` on a node that has received neither. It may
+/// include uncommitted entries.
 pub(super) fn stored_state(snapshot: &StateView, log: &LogContent) -> Option<ClusterState> {
     let mut state = ClusterState::clone(&snapshot.state());
     let mut known = snapshot.applied_index() > 0;
@@ -40,13 +41,13 @@ pub(super) fn stored_state(snapshot: &StateView, log: &LogContent) -> Option<Clu
     known.then_some(state)
 }
 
-/// What it takes to start Raft on this node.
+/// The components needed to start Raft on this node.
 pub(super) struct Launcher {
     pub id: NodeId,
     pub cluster_name: String,
     pub network: Network,
     pub store: LogStore,
-    /// The timing ignores the cluster's settings.
+    /// Whether the timing is fixed instead of following the cluster's settings.
     pub is_fixed: bool,
 }
 
@@ -93,7 +94,7 @@ impl Launcher {
 }
 
 impl TimingKeeper {
-    /// The timing to restart with, once that is due. Call it regularly.
+    /// Returns the timing to restart with, once a restart is due. Call it regularly.
     pub async fn due(&mut self, node: &Node) -> Option<RaftTiming> {
         let state = node.view.state();
         let wanted = RaftTiming::for_lease(&state.settings.timing);
@@ -116,7 +117,7 @@ impl TimingKeeper {
         None
     }
 
-    /// Replaces the node's Raft instance. After an error, or if this is canceled, the node has none that runs.
+    /// Replaces the node's Raft instance. After an error or cancellation, the node has no running instance.
     pub async fn restart(self, node: &Node, timing: RaftTiming) -> Result<TimingKeeper, StartError> {
         node.instance().is_restarting = true;
         drop(node.raft().shutdown().await);

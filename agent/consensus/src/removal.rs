@@ -1,4 +1,4 @@
-//! Removes a member, on the Raft leader; and finds out whether this node was removed.
+//! Removes a member on the Raft leader, and detects the removal of this node.
 
 use super::membership::{best_successor_among, change, hello};
 use super::node::{Node, Refusal, wall_time};
@@ -15,17 +15,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Exists in the state directory of a node that knows of its removal.
+/// This file in the state directory records that the node has learned of its removal.
 const REMOVED_FILE: &str = "removed";
 const POLL: Duration = Duration::from_millis(20);
-/// The part of a deadline that is kept for the last log entry and the reply.
+/// The part of a deadline that is reserved for the last log entry and the reply.
 const REPLY_MARGIN: Duration = Duration::from_millis(500);
 /// How long a running node may take to learn of its removal before the request returns anyway.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a node without contact to a Raft leader asks whether it is still a member.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
-/// Removes a member, if this node leads.
+/// Removes a member. This node must be the Raft leader.
 pub(super) async fn remove_here(
     node: &Node,
     request: RequestId,
@@ -96,7 +96,7 @@ pub(super) async fn leave_group_then(
     }
     let applied = node.propose_here(command, deadline).await?;
     if let Some(member) = before.members.get(&gone).filter(|_| responding.contains(&gone)) {
-        // It receives the log as a learner for as long as the lock is held. Older agents report no members.
+        // The node receives the log as a learner for as long as the lock is held. Older agents report no members.
         let notified = async {
             while let Some(reply) = hello(node, member).await
                 && reply.member_ids.contains(&gone.0)
@@ -120,7 +120,7 @@ fn require_leadership(node: &Node) -> Result<(), Refusal> {
     }
 }
 
-/// The other members' replies to a request sent now. Raft's heartbeats would still show a node that has just failed.
+/// Queries the other members now, because Raft's heartbeats would still show a node that has just failed.
 async fn ask_members(node: &Node, state: &ClusterState) -> Vec<HelloReply> {
     let others = state.members.iter().filter(|(id, _)| **id != node.id());
     let replies = join_all(others.map(|(_, member)| hello(node, member))).await;
@@ -133,7 +133,7 @@ async fn responding(node: &Node, state: &ClusterState) -> BTreeSet<NodeId> {
     others.chain([node.id()]).collect()
 }
 
-/// The caller repeats its request at the next leader.
+/// Transfers leadership to a responding voter. The returned error makes the caller retry at the new leader.
 async fn transfer_leadership(node: &Node, responding: &BTreeSet<NodeId>) -> Refusal {
     let next = best_successor_among(&node.metrics(), |id| id != node.id() && responding.contains(&id));
     let Some(next) = next else {

@@ -1,4 +1,4 @@
-//! The answers to other agents, apart from the gRPC service that carries them.
+//! Handles the requests of other agents, independently of the gRPC service that carries them.
 
 use super::admission;
 use super::clone_check;
@@ -22,10 +22,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
 
-/// Passing a request to join on to the Raft leader.
+/// The timeout for forwarding a join request to the Raft leader.
 const PASS_ON_DEADLINE: Duration = Duration::from_secs(7);
 
-/// Answers the consensus part of the peer service. Usable before this node belongs to a cluster; clones share it.
+/// Handles the consensus part of the peer service. It works even before this node belongs to a cluster. Clones share
+/// their state.
 #[derive(Clone)]
 pub struct RaftRpc {
     room: Arc<Room>,
@@ -49,7 +50,7 @@ impl RaftRpc {
 
     // --- joining ---
 
-    /// Says who this node is.
+    /// Reports this node's identity and its view of the cluster.
     #[must_use]
     pub fn handle_hello(&self, request: &peer::HelloRequest) -> peer::HelloReply {
         let room = &self.room;
@@ -91,10 +92,10 @@ impl RaftRpc {
         }
     }
 
-    /// Takes on the place in a new cluster that its founder gives this node.
+    /// Accepts the identity that the founder of a new cluster assigns to this node.
     ///
     /// # Errors
-    /// The message cannot be read.
+    /// Fails if the message cannot be decoded.
     pub async fn handle_adopt(&self, request: peer::AdoptRequest) -> Result<peer::AdoptReply, Status> {
         let founding_members: BTreeMap<NodeId, Member> =
             wire::from_json(&request.founding_members, "list of bootstrap members")?;
@@ -149,7 +150,7 @@ impl RaftRpc {
         })
     }
 
-    /// Lets a node in, or passes its request on to the Raft leader.
+    /// Admits a node, or forwards its request to the Raft leader.
     pub async fn handle_join(&self, request: peer::JoinRequest) -> peer::JoinReply {
         let later = |why: String| peer::JoinReply {
             answer: Some(peer::join_reply::Answer::Later(why)),
@@ -197,10 +198,10 @@ impl RaftRpc {
 
     // --- Raft ---
 
-    /// Appends entries, or takes note that the leader lives.
+    /// Handles entries or a heartbeat from the leader.
     ///
     /// # Errors
-    /// The message is not for this node or cannot be read, or Raft does not run here.
+    /// Fails if the message is not for this node or cannot be decoded, or if Raft is not running.
     pub async fn handle_append(&self, request: peer::AppendRequest) -> Result<peer::AppendReply, Status> {
         let node = self.receive(request.route.as_ref())?;
         node.last_append.send_replace(Some(std::time::Instant::now()));
@@ -226,10 +227,7 @@ impl RaftRpc {
         })
     }
 
-    /// Votes.
-    ///
-    /// # Errors
-    /// As [`RaftRpc::handle_append`].
+    /// Handles a vote request. Fails like [`RaftRpc::handle_append`].
     pub async fn handle_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, Status> {
         let node = self.receive(request.route.as_ref())?;
         let reply = node
@@ -240,10 +238,7 @@ impl RaftRpc {
         Ok(vote_reply_out(&reply))
     }
 
-    /// Says how it would vote.
-    ///
-    /// # Errors
-    /// As [`RaftRpc::handle_append`].
+    /// Handles a pre-vote request. Fails like [`RaftRpc::handle_append`].
     pub async fn handle_pre_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, Status> {
         let node = self.receive(request.route.as_ref())?;
         let reply = node
@@ -254,10 +249,7 @@ impl RaftRpc {
         Ok(vote_reply_out(&reply))
     }
 
-    /// Takes a whole snapshot in the place of a log that its sender no longer has.
-    ///
-    /// # Errors
-    /// As [`RaftRpc::handle_append`].
+    /// Installs a snapshot in place of entries that the leader no longer has. Fails like [`RaftRpc::handle_append`].
     pub async fn handle_snapshot(
         &self,
         request: peer::SnapshotRequest,
@@ -278,10 +270,7 @@ impl RaftRpc {
         })
     }
 
-    /// Takes the leadership that its holder offers.
-    ///
-    /// # Errors
-    /// As [`RaftRpc::handle_append`].
+    /// Handles a leadership transfer to this node. Fails like [`RaftRpc::handle_append`].
     pub async fn handle_transfer(
         &self,
         request: peer::TransferRequest,
@@ -321,10 +310,10 @@ impl RaftRpc {
 
     // --- the replicated state ---
 
-    /// Has a change committed, if this node is the Raft leader.
+    /// Commits a forwarded change, if this node is the Raft leader.
     ///
     /// # Errors
-    /// The message is not for this node or cannot be read.
+    /// Fails if the message is not for this node or cannot be decoded.
     pub async fn handle_forward(&self, request: peer::ForwardRequest) -> Result<peer::ForwardReply, Status> {
         let node = self.receive(request.route.as_ref())?;
         let change = Change::from_message(wire::required(request.change, "change")?)?;
@@ -346,7 +335,7 @@ impl RaftRpc {
         })
     }
 
-    /// Raft on this node, if the message is meant for it.
+    /// Checks that a message is addressed to this node, and returns the running Raft node.
     fn receive(&self, route: Option<&peer::Route>) -> Result<Arc<Node>, Status> {
         let route = wire::required(route, "route")?;
         let name = &self.room.config.member.name;
@@ -380,13 +369,13 @@ impl RaftRpc {
     }
 }
 
-/// The refusal of what cannot be read. Where it is the Raft leader's and only newer agents understand it, this one could follow
-/// no further, while heartbeats went on: it is to end.
+/// Rejects a message that cannot be decoded. If it is from the Raft leader and needs a newer agent, also marks this
+/// agent as too old so that it exits. It would otherwise keep answering heartbeats without being able to follow.
 fn left_behind(node: &Node, route: Option<&peer::Route>, vote: &Vote, error: WireError) -> Status {
     let leads = vote.committed && vote.leader_id.term >= node.metrics().vote.leader_id.term;
     let sender = route.filter(|route| leads && route.from == vote.leader_id.node_id);
     if let (WireError::TooOld(what), Some(sender)) = (&error, sender) {
-        // What came first stands.
+        // Keep the first reason.
         let _ = node
             .too_old
             .set(what.clone().understood_by(&sender.agent_version));
@@ -414,7 +403,7 @@ fn vote_reply_out(reply: &VoteResponse<RaftTypes>) -> peer::VoteReply {
     }
 }
 
-/// Where `node`'s agent can be called.
+/// Returns the peer address of node `other`.
 pub(super) fn address_of(node: &Node, other: NodeId) -> Option<String> {
     let state = node.view.state();
     if let Some(member) = state.members.get(&other) {
@@ -436,7 +425,7 @@ pub(super) enum Change {
 }
 
 impl Change {
-    /// Whether the state machine carries it out once however often it is sent.
+    /// Returns whether the state machine applies the change only once, however often it is sent.
     pub fn may_be_repeated(&self) -> bool {
         match self {
             Change::Propose(command) => command.request().is_some(),
@@ -475,7 +464,7 @@ impl Change {
     }
 }
 
-/// Makes `change`, if this node leads.
+/// Makes `change`. This node must be the Raft leader.
 pub(super) async fn perform_here(
     node: &Node,
     change: Change,

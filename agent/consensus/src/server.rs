@@ -1,4 +1,4 @@
-//! The consensus part of the peer service over gRPC.
+//! Exposes the consensus part of the peer service over gRPC.
 
 use super::channels::MESSAGE_MAX;
 use super::rpc::RaftRpc;
@@ -6,7 +6,7 @@ use proto::peer;
 use proto::peer::peer_server::{Peer, PeerServer};
 use tonic::{Request, Response, Status};
 
-/// The service, ready to be added to a gRPC server.
+/// Builds the service for a gRPC server.
 #[must_use]
 pub fn peer_server(rpc: RaftRpc) -> PeerServer<RaftRpc> {
     PeerServer::new(rpc)

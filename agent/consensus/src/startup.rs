@@ -1,4 +1,4 @@
-//! The way in: opens the store, answers peers, obtains an identity, and starts Raft.
+//! Starts the consensus layer: opens the store, serves peers, obtains an identity, and starts Raft.
 
 use super::bootstrap;
 use super::channels::PeerChannels;
@@ -26,7 +26,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 
-/// Consensus before Raft runs: it answers other agents at once, and waits until this node belongs to a cluster.
+/// The consensus layer before Raft runs. It can answer other agents immediately, while it waits for this node to belong
+/// to a cluster.
 pub struct ConsensusRoom {
     room: Arc<Room>,
     store: LogStore,
@@ -34,10 +35,10 @@ pub struct ConsensusRoom {
     view: StateView,
 }
 
-/// What the answers to other agents need.
+/// The state that the handlers of peer requests share.
 pub(super) struct Room {
     pub config: StartConfig,
-    /// The configured members in the order of their names.
+    /// The configured members, sorted by name.
     pub members: Vec<InitialMember>,
     pub members_hash: String,
     pub card: IdentityCard,
@@ -46,7 +47,7 @@ pub(super) struct Room {
     waiting_for: watch::Sender<Vec<String>>,
 }
 
-/// Why consensus did not start.
+/// The reason why consensus did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]
@@ -57,27 +58,23 @@ pub enum StartError {
     Raft(String),
 }
 
-/// How often a node says what it waits for while that does not change.
+/// How often unchanged reasons for waiting are logged again.
 const SAY_AGAIN: Duration = Duration::from_secs(5);
 /// Nodes normally start some seconds apart. A longer wait is logged as a warning.
 const WARN_AFTER: Duration = Duration::from_secs(60);
 
 impl ConsensusRoom {
-    /// Opens the state directory. Starts the thread that writes to it, and nothing else.
+    /// Opens the state directory. Starts only the thread that writes to it.
     ///
     /// # Errors
-    /// Another agent uses the directory, or what it holds is damaged, incomplete, newer than this agent, or another
-    /// node's. Each error says what to do.
+    /// Fails if another agent uses the directory, or its content is damaged, incomplete, too new for this agent, or
+    /// belongs to another node. Each error includes a hint.
     pub fn open(config: StartConfig) -> Result<ConsensusRoom, OpenError> {
         let directory = StateDir::open(&config.state_dir)?;
         ConsensusRoom::open_in(config, Box::new(directory))
     }
 
-    /// As [`ConsensusRoom::open`], with the log and the snapshot in `directory`: a test's own, which may be slow or
-    /// fail.
-    ///
-    /// # Errors
-    /// As [`ConsensusRoom::open`].
+    /// Like [`ConsensusRoom::open`], with the log and snapshot in `directory`, which a test can make slow or faulty.
     pub fn open_in(config: StartConfig, directory: Box<dyn Directory>) -> Result<ConsensusRoom, OpenError> {
         let state_dir = config.state_dir.clone();
         let room = ConsensusRoom::read(config, directory).map_err(|error| match error {
@@ -98,7 +95,7 @@ impl ConsensusRoom {
     fn read(config: StartConfig, directory: Box<dyn Directory>) -> Result<ConsensusRoom, OpenError> {
         let card = IdentityCard::open(&config.state_dir, &config.member.name)?;
         let identity = card.get();
-        // The log is there before a node can get an identity: one that is missing later was lost.
+        // The log is created before a node can get an identity. With an identity, a missing log was therefore lost.
         let (store, worker, snapshot) = LogStore::open(directory, identity.is_none())?;
         let fresh = snapshot.is_none() && store.content().is_fresh();
         identity::check_against_log(&config.state_dir, identity.as_deref(), fresh)?;
@@ -137,14 +134,13 @@ impl ConsensusRoom {
         })
     }
 
-    /// The answers to other agents, for the gRPC service. Must be served before [`ConsensusRoom::join_or_found`] can
-    /// come to an end.
+    /// Returns the handler for peer requests. It must be served, or [`ConsensusRoom::join_or_found`] cannot complete.
     #[must_use]
     pub fn rpc(&self) -> RaftRpc {
         RaftRpc::new(Arc::clone(&self.room))
     }
 
-    /// What this node waits for before it belongs to a cluster, in sentences; empty when it waits for nothing.
+    /// Returns the reasons why this node does not belong to a cluster yet. The list is empty if it is not waiting.
     #[must_use]
     pub fn waiting_for(&self) -> watch::Receiver<Vec<String>> {
         self.room.waiting_for.subscribe()
@@ -164,11 +160,11 @@ impl ConsensusRoom {
         clone_check::verify(&self.room, &state, last_index, incarnation).await
     }
 
-    /// Waits until this node belongs to a cluster, if need be by founding one with the others, and starts Raft. May be
+    /// Waits until this node belongs to a cluster, bootstrapping one if necessary, and starts Raft. The future may be
     /// dropped while it waits.
     ///
     /// # Errors
-    /// The identity could not be written, or Raft did not start.
+    /// Fails if the identity cannot be written or Raft does not start.
     pub async fn join_or_found(self) -> Result<ConsensusHandle, StartError> {
         let reporter = tokio::spawn(say_what_is_waited_for(self.room.waiting_for.subscribe()));
         let _reporter = AbortOnDrop(reporter.abort_handle());
@@ -178,7 +174,7 @@ impl ConsensusRoom {
         let lease = stored.map(|state| state.settings.timing);
         let implied = RaftTiming::for_lease(&lease.unwrap_or(self.room.config.settings.timing));
         let timing = self.room.config.timing.unwrap_or(implied);
-        // The first write of all is the founding membership, so an empty log says that there is a cluster to be made.
+        // The initial membership is the very first write, so an empty log means that the bootstrap is unfinished.
         let to_be_founded =
             identity.founder && self.store.content().is_fresh() && self.view.applied_index() == 0;
         if to_be_founded {
@@ -248,7 +244,7 @@ async fn initialize(node: &Node, identity: &Identity) -> Result<(), StartError> 
         })
         .collect();
     let failed = |error: String| StartError::Raft(error);
-    // Another founding member may have called an election and been heard here meanwhile; then nothing is left to do.
+    // Another initial member may have started an election meanwhile, which has initialized this node.
     if node
         .raft()
         .is_initialized()
@@ -264,12 +260,12 @@ async fn initialize(node: &Node, identity: &Identity) -> Result<(), StartError> 
 }
 
 impl Room {
-    /// Raft on this node, once it runs.
+    /// Returns the Raft node, once it is running.
     pub fn node(&self) -> Option<Arc<Node>> {
         self.node.get().cloned()
     }
 
-    /// Says what this node waits for.
+    /// Publishes the reasons why this node is waiting.
     pub fn report(&self, waiting_for: Vec<String>) {
         self.waiting_for.send_if_modified(|known| {
             let changed = *known != waiting_for;
@@ -279,11 +275,11 @@ impl Room {
     }
 }
 
-/// Logs what is waited for: when it changes, and again from time to time.
+/// Logs the reasons for waiting when they change, and periodically.
 async fn say_what_is_waited_for(mut waiting_for: watch::Receiver<Vec<String>>) {
     let started = tokio::time::Instant::now();
     loop {
-        // Passed either way: a change, or time to say it again.
+        // Log after either a change or the timeout.
         if let Ok(Err(_)) = tokio::time::timeout(SAY_AGAIN, waiting_for.changed()).await {
             return;
         }

@@ -1,7 +1,7 @@
-//! The replicated state in memory: applies committed entries, and shows each new state to whoever watches.
+//! The in-memory Raft state machine. It applies committed entries and publishes each new state.
 //!
-//! Applying is a pure function of the entries. It reads no clock and no file, so that every node comes to the same
-//! state; a command that does not fit is refused by [`ClusterState::apply`] and never stops a node.
+//! Applying is a pure function of the entries. It reads no clock or file, so every node reaches the same state.
+//! [`ClusterState::apply`] rejects an invalid command, which never stops a node.
 
 use super::store::DiskJobs;
 use super::types::{Answer, HouseTypes, LogId, Payload, Snapshot, SnapshotMeta, StoredMembership};
@@ -22,7 +22,7 @@ pub struct StateMachine {
     snapshots: Snapshots,
     published: watch::Sender<Arc<ClusterState>>,
     applied_index: Arc<AtomicU64>,
-    /// Receives the machine when Raft drops it.
+    /// Receives the state machine when Raft drops it.
     heir: Option<oneshot::Sender<StateMachine>>,
 }
 
@@ -49,7 +49,7 @@ struct Snapshots {
     disk: DiskJobs,
 }
 
-/// Shows what a [`StateMachine`] has applied.
+/// A read-only view of the state that a [`StateMachine`] has applied.
 #[derive(Clone)]
 pub struct StateView {
     state: watch::Receiver<Arc<ClusterState>>,
@@ -57,19 +57,20 @@ pub struct StateView {
 }
 
 impl StateView {
-    /// The newest state.
+    /// Returns the newest state.
     #[must_use]
     pub fn state(&self) -> Arc<ClusterState> {
         Arc::clone(&self.state.borrow())
     }
 
-    /// Sees each new state.
+    /// Returns a channel that receives each new state.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<ClusterState>> {
         self.state.clone()
     }
 
-    /// The index of the last applied entry; zero where none was. It never runs ahead of [`StateView::state`].
+    /// Returns the index of the last applied entry, or zero if there is none. It is never ahead of
+    /// [`StateView::state`].
     #[must_use]
     pub fn applied_index(&self) -> u64 {
         self.applied_index.load(Ordering::Acquire)
@@ -77,10 +78,10 @@ impl StateView {
 }
 
 impl StateMachine {
-    /// Begins with `snapshot`, or with nothing.
+    /// Creates a state machine from `snapshot`, or an empty one.
     ///
     /// # Errors
-    /// The state in the snapshot cannot be read.
+    /// Fails if the state in the snapshot cannot be decoded.
     pub fn new(
         snapshot: Option<Snapshot>,
         disk: DiskJobs,
@@ -113,7 +114,7 @@ impl StateMachine {
         Ok((machine, view))
     }
 
-    /// Yields this machine once Raft has stopped applying entries to it.
+    /// Returns a channel that yields this state machine once Raft has dropped it.
     pub(super) fn reclaim(&mut self) -> oneshot::Receiver<StateMachine> {
         let (heir, machine) = oneshot::channel();
         self.heir = Some(heir);
@@ -176,7 +177,7 @@ impl<C: HouseTypes> RaftStateMachine<C> for StateMachine {
                 }
             };
             self.applied = Some(entry.log_id);
-            // Shown before it is answered: whoever gets the answer finds the state that goes with it.
+            // Publish before replying, so that the proposer finds the resulting state.
             self.publish();
             if let Some(responder) = responder {
                 responder.send(answer);
@@ -222,7 +223,7 @@ impl<C: HouseTypes> RaftStateMachine<C> for StateMachine {
     }
 }
 
-/// Writes down the state as it was at one entry.
+/// Serializes the state as of one log entry.
 pub struct SnapshotBuilder {
     state: Arc<ClusterState>,
     meta: SnapshotMeta,

@@ -1,8 +1,8 @@
-//! Watches over Raft on this node: says when it has stopped or gone silent, and gives the leadership away when the
-//! disk is too slow to lead.
+//! Monitors Raft on this node. Reports when it has stopped or is unresponsive, and transfers leadership when the disk
+//! is too slow.
 //!
-//! A Raft core that has died still looks like a leader in its last metrics, and a hung one looks like nothing at all.
-//! So the core is asked for a sign of life, and whoever fences the server acts on what is found here.
+//! The last metrics of a dead Raft core may still show it as the leader, and a hung core shows no sign at all. So the
+//! supervisor probes the core actively, and the agent bases its fencing on the result.
 
 use super::membership::best_successor;
 use super::node::Node;
@@ -17,33 +17,33 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Whether Raft works on this node.
+/// The health of Raft on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RaftHealth {
-    /// It answers.
+    /// The core responds.
     Running,
-    /// It has not answered for this long. It may come back: its disk may hang.
+    /// The core has not responded for this long. It may recover, for example if its disk is only stalled.
     Silent { since: Duration },
-    /// It has ended, and only a restart of the agent brings it back. A reason to fence.
+    /// The core has stopped, and only a restart of the agent recovers it. This is a reason to fence.
     Stopped { detail: String },
 }
 
-/// How often the core is looked at.
 const ROUND: Duration = Duration::from_millis(500);
-/// A core that does not answer for longer is called silent.
+/// A core that takes longer to respond is reported as silent.
 const SILENT: Duration = Duration::from_secs(2);
 /// How long a restart with other timeouts may take.
 const RESTART: Duration = Duration::from_secs(10);
-/// A leader whose disk takes longer for one write gives the leadership away.
+/// A leader whose disk takes longer for one write transfers leadership.
 const SLOW_DISK: Duration = Duration::from_secs(1);
-/// The other node gets this long before the leadership is offered again.
+/// The minimum interval between leadership transfers caused by a slow disk.
 const BETWEEN_TRANSFERS: Duration = Duration::from_secs(5);
-/// With a shorter promise, a failover would wait for the election after the loss of a primary that is the Raft leader.
+/// With a shorter promise, failover from a primary that is also the Raft leader would have to wait for the election.
 const ELECTION: Duration = Duration::from_millis(1_500);
-/// A node with a slow disk gives the leadership back, so it is rarely offered.
+/// The minimum interval between moves off the primary. It is long because a node with a slow disk transfers leadership
+/// back.
 const BETWEEN_MOVES: Duration = Duration::from_secs(60);
 
-/// Runs until Raft has stopped, which is the last thing it reports.
+/// Runs until Raft has stopped, which is its last report.
 pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingKeeper, health: watch::Sender<RaftHealth>) {
     let mut offered: Option<Instant> = None;
     let mut answered = Instant::now();
@@ -107,7 +107,8 @@ pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingKeeper, health:
     }
 }
 
-/// Returns whether the leadership was offered to another node.
+/// Transfers Raft leadership away from the primary, if the promise is shorter than an election. Returns whether a
+/// transfer was requested.
 async fn leave_the_primary(node: &Node) -> bool {
     let (state, metrics) = (node.view.state(), node.metrics());
     let is_settled = state.promotion.is_some() && state.switchover.is_none() && !state.sync_unsettled();
@@ -130,7 +131,7 @@ async fn leave_the_primary(node: &Node) -> bool {
         .is_ok()
 }
 
-/// A core that panicked leaves its last metrics behind, which may still say that it leads.
+/// Detects a core that has panicked. Its last metrics remain, and may still show it as the leader.
 fn metrics_are_closed(node: &Node) -> bool {
     let mut metrics = node.raft().metrics();
     drop(metrics.borrow_and_update());
@@ -144,7 +145,7 @@ fn stopped(node: &Node, health: &watch::Sender<RaftHealth>, detail: String) {
     health.send_replace(RaftHealth::Stopped { detail });
 }
 
-/// Offers the leadership to the best other voter. False if there is nothing to give, or nobody to give it to.
+/// Offers leadership to the best other voter. Returns `false` if this node is not the leader or has no successor.
 async fn give_leadership_away(node: &Node, slow: Duration) -> bool {
     let metrics = node.metrics();
     if metrics.state != ServerState::Leader {
@@ -154,7 +155,7 @@ async fn give_leadership_away(node: &Node, slow: Duration) -> bool {
         return false;
     };
     tracing::warn!(slow = %Span(slow), to = %successor, "transferring Raft leadership because the disk is slow");
-    // The core may be waiting for that very disk: then there is nothing that it could hand over now.
+    // The core may be blocked on the same disk, and then cannot transfer leadership now.
     matches!(
         tokio::time::timeout(SILENT, node.raft().trigger().transfer_leader(successor.0)).await,
         Ok(Ok(()))

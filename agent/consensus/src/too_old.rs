@@ -1,6 +1,7 @@
-//! What an agent says that its cluster has left behind: others have gone on to a feature level that it does not know.
+//! Reports that the cluster has moved to a feature level or format that this agent does not support.
 //!
-//! It could follow no further, and what it decided by would be old: so it ends, and says what to install.
+//! Such an agent cannot follow the log, and would decide on outdated state. It therefore exits with a message that
+//! names the version to install.
 
 use super::store;
 use agent_core::cluster::FEATURE_LEVEL;
@@ -8,7 +9,7 @@ use agent_ports::durable;
 use std::io;
 use std::path::Path;
 
-/// Something that only newer agents understand.
+/// The error for data that only newer agents understand.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{found}, which this agent (pgctl {OWN}, feature level {FEATURE_LEVEL}) does not support; install {}, \
@@ -16,9 +17,9 @@ use std::path::Path;
     needed(version.as_deref())
 )]
 pub struct TooOld {
-    /// What it is.
+    /// A description of the unsupported data.
     found: String,
-    /// The version of an agent that understands it, where that is known.
+    /// The version of an agent that understands it, if known.
     version: Option<String>,
 }
 
@@ -33,7 +34,7 @@ fn needed(version: Option<&str>) -> String {
 }
 
 impl TooOld {
-    /// With this the agent's process ends: to start the same program again is in vain.
+    /// The agent's exit code for this error. Restarting the same version cannot help.
     pub const EXIT_CODE: u8 = 76;
 
     pub(super) fn new(found: impl Into<String>) -> TooOld {
@@ -43,7 +44,8 @@ impl TooOld {
         }
     }
 
-    /// An agent of that version understands it. Agents of feature level 0 do not tell theirs.
+    /// Sets the version of an agent that understands the data. It is empty for agents of feature level 0, which do not
+    /// report theirs.
     #[must_use]
     pub(super) fn understood_by(self, version: &str) -> TooOld {
         TooOld {
@@ -53,10 +55,10 @@ impl TooOld {
     }
 }
 
-/// The version of the agent that has used the state directory last.
+/// The file with the version of the agent that last used the state directory.
 const LAST_AGENT: &str = "agent-version";
 
-/// Notes that this agent understands what is in the state directory.
+/// Records that this agent's version understands the content of the state directory.
 pub(super) fn note_version(state_dir: &Path) -> io::Result<()> {
     if last_version(state_dir) == OWN {
         return Ok(());
@@ -64,7 +66,7 @@ pub(super) fn note_version(state_dir: &Path) -> io::Result<()> {
     durable::replace(&state_dir.join(LAST_AGENT), OWN.as_bytes())
 }
 
-/// Empty where no agent has noted it.
+/// Returns the recorded version, or an empty string if there is none.
 pub(super) fn last_version(state_dir: &Path) -> String {
     let noted = store::read_file(state_dir, LAST_AGENT).ok().flatten();
     noted

@@ -1,4 +1,4 @@
-//! What Raft's type parameters are in this house.
+//! pgctl's type parameters for openraft.
 
 use agent_core::cluster::{Applied, Command, Rejected};
 use agent_core::ids::NodeId;
@@ -6,23 +6,23 @@ use openraft::RaftTypeConfig;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The candidate or leader that a vote names: the term, and the node within it.
+/// The candidate or leader that a vote names: a term and a node ID.
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
-/// An entry's place in the log, and the leader that put it there.
+/// An entry's index, and the leader that appended it.
 pub type LogId = openraft::LogId<LeaderId>;
-/// What a node has promised to follow.
+/// A node's persistent vote.
 pub type Vote = openraft::impls::Vote<LeaderId>;
-/// What an entry holds: a command, a membership, or nothing.
+/// The content of an entry: a command, a membership, or nothing.
 pub type Payload = openraft::EntryPayload<Proposal, u64, RaftNode>;
 /// One entry of the log.
 pub type Entry = openraft::Entry<LeaderId, Payload>;
-/// Who votes and who only listens.
+/// The voters and learners of the Raft group.
 pub type Membership = openraft::Membership<u64, RaftNode>;
 /// A membership and the entry that holds it.
 pub type StoredMembership = openraft::StoredMembership<LeaderId, u64, RaftNode>;
-/// What a snapshot covers.
+/// The last entry and the membership that a snapshot covers.
 pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, u64, RaftNode>;
-/// A snapshot: the replicated state as JSON, and what it covers.
+/// The replicated state as JSON, with its metadata.
 pub type Snapshot = openraft::Snapshot<LeaderId, u64, RaftNode, Vec<u8>>;
 
 openraft::declare_raft_types!(
@@ -39,10 +39,11 @@ openraft::declare_raft_types!(
         Entry = Entry,
 );
 
-/// Raft as the agent runs it.
+/// The agent's Raft node.
 pub type Raft = openraft::Raft<RaftTypes, super::StateMachine>;
 
-/// Any set of Raft types that differs from [`RaftTypes`] at most in its runtime: the simulator brings its own.
+/// Any Raft type configuration that differs from [`RaftTypes`] at most in its runtime. The simulator has its own
+/// runtime.
 pub trait HouseTypes:
     RaftTypeConfig<
         D = Proposal,
@@ -73,14 +74,14 @@ impl<C> HouseTypes for C where
 {
 }
 
-/// A command as Raft carries it.
+/// A command as the payload of a Raft entry.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Proposal(pub Command);
 
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The variant's name alone: a command may hold passwords.
+        // Show only the variant's name, because a command may contain passwords.
         let debug = format!("{:?}", self.0);
         let name = debug
             .split(|c: char| !c.is_alphanumeric())
@@ -90,7 +91,7 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// What the state machine answers to an entry; `None` for an entry without a command.
+/// The state machine's result for an entry. `None` for an entry without a command.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Answer(pub Option<Result<Applied, Rejected>>);
@@ -99,11 +100,11 @@ pub struct Answer(pub Option<Result<Applied, Rejected>>);
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftNode {
     pub name: String,
-    /// `host:port` of the agent's gRPC port when the node was let in; the replicated state knows a newer one.
+    /// The `host:port` of the agent's gRPC port when the node joined. The replicated state has the current address.
     pub peer: String,
 }
 
-/// The number of a node as the core writes it.
+/// Converts a Raft node ID into a `NodeId`.
 pub(super) fn core_id(raft: u64) -> NodeId {
     NodeId(raft)
 }

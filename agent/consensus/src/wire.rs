@@ -1,7 +1,7 @@
-//! Between Raft's types and the messages that travel and are kept on disk.
+//! Converts between openraft's types and the protobuf messages that are sent and stored.
 //!
-//! Nothing is trusted on the way in: whatever a message lacks or gets wrong becomes a [`WireError`], never a panic
-//! and never a default that could be taken for a vote.
+//! Input is never trusted. A missing or invalid field yields a [`WireError`], never a panic or a default value that
+//! could be mistaken for a vote.
 
 use super::too_old::TooOld;
 use super::types::{
@@ -13,7 +13,7 @@ use proto::peer;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A message that does not say what it must.
+/// The reason why a message cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     #[error("the message has no {0}")]
@@ -24,12 +24,12 @@ pub enum WireError {
     TooOld(#[from] TooOld),
 }
 
-/// A field that must be there.
+/// Unwraps a mandatory field.
 pub(super) fn required<T>(field: Option<T>, name: &'static str) -> Result<T, WireError> {
     field.ok_or(WireError::Missing(name))
 }
 
-/// A value of the core that travels as JSON.
+/// Decodes a core value that is embedded as JSON.
 pub(super) fn from_json<T: serde::de::DeserializeOwned>(
     bytes: &[u8],
     what: &'static str,
@@ -40,9 +40,9 @@ pub(super) fn from_json<T: serde::de::DeserializeOwned>(
     })
 }
 
-/// A command of the replicated state.
+/// Decodes a command of the replicated state.
 pub(super) fn command_in(json: &[u8]) -> Result<Command, WireError> {
-    /// All that is read of a command that is not known here.
+    /// The only field that is read from an unknown command.
     #[derive(Deserialize)]
     struct Name {
         #[serde(rename = "do")]
@@ -51,7 +51,7 @@ pub(super) fn command_in(json: &[u8]) -> Result<Command, WireError> {
     match serde_json::from_slice(json) {
         Ok(Command::RaiseLevel { level, .. }) if level > FEATURE_LEVEL => Err(level_too_high(level)),
         Ok(command) => Ok(command),
-        // It is whole: whoever wrote it knows more.
+        // The JSON is well-formed, so a newer agent wrote it.
         Err(error) if error.is_data() => {
             let Name { name } = from_json(json, "command")?;
             Err(TooOld::new(format!("command {name:?} in an unknown format")).into())
@@ -63,14 +63,14 @@ pub(super) fn command_in(json: &[u8]) -> Result<Command, WireError> {
     }
 }
 
-/// The replicated state, as it lies in a snapshot.
+/// Decodes the replicated state of a snapshot.
 pub(super) fn state_in(json: &[u8]) -> Result<ClusterState, WireError> {
     #[derive(Deserialize)]
     struct Level {
         #[serde(default)]
         level: u64,
     }
-    // First, for of a newer one no more than this may be readable.
+    // Check the level first, because it may be the only readable part of a newer state.
     let Level { level } = from_json(json, "replicated state")?;
     if level > FEATURE_LEVEL {
         return Err(level_too_high(level));
@@ -82,7 +82,8 @@ fn level_too_high(level: u64) -> WireError {
     TooOld::new(format!("feature level {level}")).into()
 }
 
-/// The other way. The core's types are plain data: maps have keys that JSON can write.
+/// Encodes a core value as JSON. This cannot fail, because the core's types are plain data whose map keys JSON
+/// supports.
 pub(super) fn to_json<T: serde::Serialize>(value: &T) -> Vec<u8> {
     serde_json::to_vec(value).expect("plain data with string or integer keys can always be written as JSON")
 }
@@ -126,8 +127,8 @@ pub(super) fn log_id_in(id: peer::LogId) -> Result<LogId, WireError> {
     })
 }
 
-/// Terms and indices are counted up from zero, so that no cluster comes near this in its life. A vote for the highest
-/// term there is would be the last one, and would be kept on disk.
+/// Terms and indexes count up from zero, so no cluster ever gets near this limit. Without it, a vote for the maximum
+/// term would be stored, and prevent all later elections.
 const COUNTED_AT_MOST: u64 = 1 << 56;
 
 fn in_range(number: u64, what: &'static str) -> Result<(), WireError> {

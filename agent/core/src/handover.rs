@@ -15,7 +15,7 @@ pub struct RemoteServer {
     pub state: RemoteState,
 }
 
-/// What a server of the other site answered.
+/// The state of a server at the other site, as determined by a probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "kebab-case")]
 pub enum RemoteState {
@@ -32,14 +32,14 @@ pub enum RemoteState {
     },
     Standby {
         system_id: SystemId,
-        /// The end of its WAL.
+        /// The server's end of WAL.
         position: Position,
-        /// It belongs to a pgctl cluster that can promote it automatically.
+        /// Whether the server belongs to a pgctl cluster that can promote it automatically.
         may_fail_over: bool,
     },
 }
 
-/// Why writes cannot move.
+/// The reason why writes cannot move to another site.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
     #[error("server {0} of the other site is a primary and accepts writes")]
@@ -62,13 +62,15 @@ pub enum Obstacle {
     SuccessorBehind { theirs: Position, ours: Position },
 }
 
-/// Whether a server at `position` lacks WAL of a server at `other`. The point of a timeline switch is on both timelines.
+/// Returns whether a server at `position` lacks WAL that a server at `other` has. The LSN of a timeline switch belongs
+/// to both timelines.
 #[must_use]
 pub fn is_behind(position: Position, other: Position) -> bool {
     position < other && position.lsn != other.lsn
 }
 
-/// Whether a node has WAL whose end it cannot report. It may be the only node that received the last commits.
+/// Returns whether a node has WAL whose end it cannot report. Such a node may be the only one that received the last
+/// commits.
 #[must_use]
 pub fn has_unknown_wal(server: &Server) -> bool {
     match server {
@@ -78,8 +80,8 @@ pub fn has_unknown_wal(server: &Server) -> bool {
     }
 }
 
-/// Checks that a standby cluster whose best node is at `ours` may be promoted. An unreachable site is no obstacle:
-/// that is the disaster for which the standby cluster exists.
+/// Checks that a standby cluster whose most advanced node is at `ours` may be promoted. An unreachable site does not
+/// block the promotion, because that is the disaster for which the standby cluster exists.
 ///
 /// # Errors
 /// The other site may still accept writes, or has WAL that is missing here.
@@ -125,7 +127,8 @@ pub fn may_promote(system: SystemId, ours: Position, others: &[RemoteServer]) ->
     missing_wal.map_or(Ok(()), Err)
 }
 
-/// Whether the other site only looks lost: none of its servers answers, but a machine is up and may be restarting one.
+/// Returns whether the other site may be only temporarily down: none of its servers responds, but a machine is up and
+/// may be restarting its server.
 #[must_use]
 pub fn may_be_restarting(others: &[RemoteServer]) -> bool {
     let mut states = others.iter().map(|server| &server.state);
@@ -133,7 +136,7 @@ pub fn may_be_restarting(others: &[RemoteServer]) -> bool {
         && states.all(|state| matches!(state, RemoteState::Stopped | RemoteState::Unreachable))
 }
 
-/// Whether the other site has been promoted already, so that there is nothing to hand over.
+/// Returns whether the other site has already been promoted, in which case there is nothing to hand over.
 #[must_use]
 pub fn has_primary(system_id: SystemId, others: &[RemoteServer]) -> bool {
     others
@@ -144,7 +147,7 @@ pub fn has_primary(system_id: SystemId, others: &[RemoteServer]) -> bool {
 /// Checks that a standby of the other site has this cluster's WAL up to `ours`.
 ///
 /// # Errors
-/// No standby there could be shown to have it.
+/// No standby at the other site is known to have that WAL.
 pub fn has_received(system: SystemId, ours: Position, others: &[RemoteServer]) -> Result<(), Obstacle> {
     let positions = others.iter().filter_map(|server| match server.state {
         RemoteState::Standby {

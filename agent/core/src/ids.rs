@@ -1,16 +1,16 @@
-//! Names of things: nodes, epochs, data directories, requests.
+//! Identifiers of nodes, epochs, data directories and requests.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A node's number in the Raft group. Given once, never used again: a wiped or re-added node gets a fresh one,
-/// because a voter that forgot its vote under an old number could vote twice.
+/// A node's ID in the Raft group. IDs are never reused: a wiped or re-added node gets a new one, because a voter that
+/// forgot its vote could otherwise vote twice.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(transparent)]
 pub struct NodeId(pub u64);
 
-/// Reads a number, and a number in quotes: JSON writes the keys of a map as text, and where the map is part of a
-/// tagged enum (a [`Command`](crate::cluster::Command)) the reader sees that text and not a number.
+/// Accepts a number or a quoted number. JSON map keys are strings, and serde does not convert them back to numbers if
+/// the map is inside a tagged enum such as [`Command`](crate::cluster::Command).
 impl<'de> Deserialize<'de> for NodeId {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct NumberOrText;
@@ -41,17 +41,17 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// The fencing token of the right to run a writable primary: one higher at each grant, also to the same node.
-/// Zero means that no grant was ever made.
+/// The fencing token for the right to run a writable primary. Every grant increments it, even a grant to the same node.
+/// Zero means that there has been no grant.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Epoch(pub u64);
 
 impl Epoch {
-    /// The epoch that the next grant will carry.
+    /// Returns the epoch of the next grant.
     #[must_use]
     pub fn next(self) -> Epoch {
-        // No cluster lives through so many grants; but a message may name any number.
+        // Saturate, because a message can contain any number. No real cluster reaches the limit.
         Epoch(self.0.saturating_add(1))
     }
 }
@@ -62,8 +62,9 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// One data directory's content: new with each `initdb`, copy, restore and rewind, and kept in the directory itself. What was
-/// acknowledged by a standby was acknowledged by its data, and not by the name of its node.
+/// Identifies the contents of one data directory. The ID is stored in the directory and changes with each `initdb`,
+/// copy, restore and rewind. A standby's acknowledgment is tied to this ID, not to its node name, because the node's
+/// disk may be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct DataId(pub u32);
@@ -74,7 +75,7 @@ impl fmt::Display for DataId {
     }
 }
 
-/// Chosen by the client for each request, so that the same request sent twice is carried out once.
+/// An idempotency key chosen by the client, so that a request that is sent twice is executed once.
 #[derive(Debug, Default, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct RequestId(pub String);

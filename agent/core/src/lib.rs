@@ -1,27 +1,25 @@
-//! The pure core of pgctl: what the cluster has agreed on, and what follows from it.
+//! The pure core of pgctl: the replicated state and the decisions derived from it.
 //!
-//! Nothing here reads a clock, touches a file or a socket, or waits. Time is an argument, inputs are values, and
-//! every function gives the same answer for the same arguments on every node, in every run, so the whole of it runs
-//! in a simulator (`tests/simulation.rs`). The one exception is a [`schedule`] with a time zone: checking user input
-//! and computing due times read the host's time zone database. `apply` does neither.
+//! This crate reads no clock, does no I/O and never blocks. Time is passed as an argument, and every function returns
+//! the same result for the same arguments on every node, so the whole crate can run in the simulator
+//! (`tests/simulation`). The one exception is a [`schedule`] with a time zone: validating user input and computing due
+//! times read the host's time zone database. `apply` does neither.
 //!
-//! Rooms, from the ground up:
+//! Modules, from the lowest layer up:
 //!
-//! | room | holds |
-//! |---|---|
-//! | [`pg`] | PostgreSQL's vocabulary: LSN, timeline, control file |
-//! | [`ids`], [`time`] | node ids, epochs; instants and the two clocks of a lease |
-//! | [`units`] | parsing and display of sizes and durations |
-//! | [`schedule`] | when something is due that recurs |
-//! | [`timing`] | the timing profiles and the inequality that they must meet |
-//! | [`cluster`] | the replicated state, its commands, and `apply` |
-//! | [`lease`] | the two sides of the majority lease: holder and voter |
-//! | [`view`], [`vitals`], [`not_streaming`] | observations: all that a decision may look at |
-//! | [`decide`] | what the cluster should commit next; what a node's PostgreSQL should do next |
-//! | [`rollout`] | what to do next for a schema change that is carried out step by step |
-//! | [`health`] | answers to the HTTP endpoints |
-//! | [`redact`] | the type of passwords, and redaction of text that can embed secrets |
-//! | [`reason`] | the words in which the core explains itself |
+//! * [`pg`]: PostgreSQL types such as LSN, timeline and control file
+//! * [`ids`], [`time`]: node IDs, epochs, instants and the two lease clocks
+//! * [`units`]: parsing and display of sizes and durations
+//! * [`schedule`]: due times of recurring jobs
+//! * [`timing`]: lease timing profiles and the timing constraint
+//! * [`cluster`]: the replicated state, its commands and `apply`
+//! * [`lease`]: state machines of the lease holder and the voter
+//! * [`view`], [`vitals`], [`not_streaming`]: observations, a decision's only input besides the replicated state
+//! * [`decide`]: the next action for the cluster and for each node's server
+//! * [`rollout`]: the next step of a schema change
+//! * [`health`]: responses of the HTTP endpoints
+//! * [`redact`]: the password type, and redaction of text that can embed secrets
+//! * [`reason`]: the check results that explain a decision
 #![forbid(unsafe_code)]
 
 pub mod cluster;

@@ -1,81 +1,82 @@
-//! What is found out about a server that is to follow another one and does not stream from it.
+//! Diagnosis of a standby that has an upstream but does not stream from it.
 //!
-//! PostgreSQL says why in its log alone, in the words of its locale. So the agent asks the upstream what the server's
-//! walreceiver asks it, and takes the answers: codes, and not texts, are what decisions go by.
+//! PostgreSQL reports the cause only in its log, in localized text. The agent therefore sends the upstream the same
+//! requests as the WAL receiver does, so that decisions can rely on error codes instead of messages.
 
 use crate::pg::{Lsn, Position, SystemId};
 use serde::{Deserialize, Serialize};
 
-/// The findings, each of them absent while it is not known.
+/// The results of the diagnosis. A field is empty while its value is unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotStreaming {
-    /// What the replay waits for: the wait event of the startup process, as PostgreSQL names it.
+    /// The wait event of the startup process.
     #[serde(default)]
     pub replay_waits: Option<String>,
-    /// Settings that are lower than the primary's: the replay stands still until the server starts with more.
+    /// Settings that are lower than on the primary. Replay is paused until the server restarts with higher values.
     #[serde(default)]
     pub too_low: Vec<String>,
-    /// The server runs another minor version than its programs on disk have.
+    /// Set if the running server has a different minor version than the installed binaries.
     #[serde(default)]
     pub outdated: Option<Outdated>,
-    /// What the upstream answers.
+    /// The upstream's response to a replication request.
     #[serde(default)]
     pub answer: Option<Answer>,
-    /// This server's slot there.
+    /// The state of this server's replication slot on the upstream.
     #[serde(default)]
     pub slot: Option<Slot>,
-    /// Of a server that admits nobody yet: the segment that it replays, and for how long it has been at it.
+    /// The replay progress of a server that does not accept connections yet.
     #[serde(default)]
     pub replays: Option<Replays>,
 }
 
-/// Versions as `server_version_num` has them.
+/// The running and the installed version, in the format of `server_version_num`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outdated {
     pub runs: u32,
     pub installed: u32,
 }
 
-/// How far a replay is that only the title of its process tells of.
+/// Replay progress, taken from the title of the startup process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replays {
-    /// The beginning of the segment.
+    /// The start of the segment being replayed.
     pub segment: Position,
     pub unmoved_ms: u64,
 }
 
-/// What an upstream said when it was asked for WAL from where the server's own ends.
+/// The upstream's response to a request for WAL starting at the standby's end of WAL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "kebab-case")]
 pub enum Answer {
-    /// Nobody answered at its address.
+    /// No server responded at the upstream's address.
     Unreachable { why: String },
-    /// The server answered, and admits no walreceiver.
+    /// The upstream rejected the replication connection.
     Refused { sqlstate: String, why: String },
-    /// It is of another database cluster.
+    /// The upstream belongs to a different database cluster.
     Foreign { system_id: SystemId },
-    /// It has removed that WAL. `elsewhere`: whether another node or a repository has it for this server.
+    /// The upstream has removed the requested WAL. `elsewhere` is whether another node or a repository can supply it.
     WalRemoved { file: String, elsewhere: Option<bool> },
-    /// It does not stream from there for another reason.
+    /// The upstream refused to stream from that position for another reason.
     Unwilling { sqlstate: String, why: String },
-    /// It has left the timeline of that server's WAL before that ends; zero where it never was on it.
+    /// The upstream's history forks from the standby's timeline at `at`, before the standby's end of WAL. `at` is zero
+    /// if the history does not include that timeline.
     Left { at: Lsn },
-    /// It would stream.
+    /// The upstream is able to stream.
     Streams,
-    /// An answer that only newer agents know.
+    /// A variant added by a newer agent.
     #[serde(other)]
     Other,
 }
 
-/// The state of a slot.
+/// The state of a replication slot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "kebab-case")]
 pub enum Slot {
     Free,
     Missing,
-    /// Some connection uses it.
+    /// A connection is using the slot.
     Active,
-    /// Its WAL was removed; it is of no more use.
+    /// The slot was invalidated because its WAL was removed.
     Lost,
     #[serde(other)]
     Other,

@@ -1,22 +1,22 @@
-//! The words in which the core explains itself.
+//! Check results, with which the core explains its decisions.
 
 use serde::{Deserialize, Serialize};
 
-/// One gate of a decision: what it asks, what was found, and what would open it.
+/// The result of one check of a decision, with a detail and a hint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reason {
-    /// A stable kebab-case id with a heading of its own in `docs/reasons.md`.
+    /// A stable kebab-case ID that has a heading in `docs/reasons.md`.
     pub id: String,
-    /// Whether the gate stands open.
+    /// Whether the check passed.
     pub open: bool,
-    /// What was found, with names and figures.
+    /// The detail: the facts that the check found, with names and figures.
     pub found: String,
-    /// What the operator can do, or what the cluster waits for; empty where the gate is open.
+    /// The hint: an action for the operator, or the event that the cluster is waiting for. Empty if the check passed.
     pub next: String,
 }
 
 impl Reason {
-    /// A gate that stands open.
+    /// Creates a check that passed.
     #[must_use]
     pub fn open(id: &str, found: impl Into<String>) -> Reason {
         Reason {
@@ -27,7 +27,7 @@ impl Reason {
         }
     }
 
-    /// A gate that is shut, and what would open it.
+    /// Creates a check that blocks the decision, with a hint on how to resolve it.
     #[must_use]
     pub fn shut(id: &str, found: impl Into<String>, next: impl Into<String>) -> Reason {
         Reason {

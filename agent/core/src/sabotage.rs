@@ -1,7 +1,7 @@
-//! Rules of safety that can be turned off one by one, so that the fault suite can be seen to notice.
+//! Switches that disable individual safety rules, to prove that the fault suite detects the resulting violations.
 //!
-//! Only in a build with the feature `sabotage`, and no build with optimisations can have it. In all others
-//! [`Rule::is_off`] is `false`, and the compiler removes what asks.
+//! They work only with the `sabotage` feature, which release builds reject. In all other builds [`Rule::is_off`] is
+//! constant `false`, and the compiler removes the branches.
 
 #[cfg(all(feature = "sabotage", not(debug_assertions)))]
 compile_error!("the feature `sabotage` turns safety rules off; no release build may have it");
@@ -9,24 +9,24 @@ compile_error!("the feature `sabotage` turns safety rules off; no release build 
 /// The environment variable that names rules to turn off, separated by commas.
 pub const VARIABLE: &str = "SABOTAGE_PGCTL";
 
-/// A rule of safety.
+/// A safety rule that can be disabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
-    /// A lease counts from the sending of the renewal, not from the arrival of its answer.
+    /// A lease is measured from the time the renewal was sent, not from the arrival of the reply.
     DeadlineFromTheSending,
-    /// A voter that has just started releases nothing before every promise it may have given is over.
+    /// A voter that has just started releases nothing until every promise it may have given has expired.
     Quarantine,
-    /// A voter keeps its promise until it is over; without this, a quarter of it.
+    /// A voter keeps its promise for the full duration. If disabled, for a quarter of it.
     Promise,
-    /// Nobody is promoted unless every quorum that may have acknowledged meets those that have pledged.
+    /// A promotion requires the pledged nodes to intersect every quorum that may have acknowledged a commit.
     AcknowledgedCommitsAreKept,
     /// A standby that has pledged receives nothing more from the old primary.
     PledgedStandbyIsCutOff,
-    /// The agent ends the server when its lease is over.
+    /// The agent kills the server when its lease expires.
     Fence,
-    /// The guard ends the server when the agent cannot.
+    /// The guard kills the server when the agent cannot.
     Guard,
-    /// A fence ends every process of the server, not only the first.
+    /// Fencing kills every server process, not only the postmaster.
     WholeTreeIsEnded,
 }
 
@@ -43,7 +43,7 @@ impl Rule {
         Rule::WholeTreeIsEnded,
     ];
 
-    /// The name that [`VARIABLE`] takes.
+    /// Returns the rule's name in [`VARIABLE`].
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -58,7 +58,7 @@ impl Rule {
         }
     }
 
-    /// Whether this rule is turned off in this process.
+    /// Returns whether this rule is disabled in this process.
     #[cfg(feature = "sabotage")]
     #[must_use]
     pub fn is_off(self) -> bool {
@@ -76,7 +76,7 @@ impl Rule {
         off.contains(&self)
     }
 
-    /// Whether this rule is turned off in this process: never, in this build.
+    /// Always returns `false` without the `sabotage` feature.
     #[cfg(not(feature = "sabotage"))]
     #[must_use]
     pub const fn is_off(self) -> bool {

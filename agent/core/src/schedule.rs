@@ -26,19 +26,19 @@ const MONTHS: [&str; 12] = [
 
 const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 86_400_000;
-/// How far ahead a due time is looked for: a leap day comes round within eight years.
+/// How many days ahead to search for a due time. A leap day occurs within any eight years.
 const DAYS_AHEAD: u64 = 366 * 8;
 
-/// When something is due.
+/// The times at which a job is due.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Schedule {
-    /// At each multiple of so many milliseconds since 1970.
+    /// Due at each multiple of this interval, in milliseconds since 1970.
     Every(u64),
-    /// At the minutes that match.
+    /// Due at the minutes that match a cron expression.
     Cron(Cron),
 }
 
-/// Which minutes match; a bit for each value.
+/// A parsed cron expression. Each field is a bit set of the matching values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cron {
     minutes: u64,
@@ -46,13 +46,13 @@ pub struct Cron {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// Where both days are restricted, one of them is enough, as cron has it.
+    /// Whether the day of the month and the weekday are both restricted. As in cron, matching either is then enough.
     either_day: bool,
     /// An IANA time zone name; `None` means UTC.
     zone: Option<String>,
 }
 
-/// What is wrong with a schedule.
+/// The reason why a schedule is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScheduleError {
     #[error("expected an interval such as \"every 6h\", a macro such as \"@daily\", or five cron fields")]
@@ -79,7 +79,7 @@ impl Schedule {
     /// Parses the stored form. Empty text means no schedule.
     ///
     /// # Errors
-    /// What is wrong, and what is allowed.
+    /// The text is invalid. The error states what is allowed.
     pub fn parse(text: &str) -> Result<Option<Schedule>, ScheduleError> {
         let mut words: Vec<&str> = text.split_whitespace().collect();
         let zone = if words.len() == 6 {
@@ -96,13 +96,13 @@ impl Schedule {
                 days: field("the day", day, 1, 31, "1 to 31")?,
                 months: field("the month", month, 1, 12, "1 to 12")?,
                 weekdays: weekdays(weekday)?,
-                // As cron has it: a step of all days is no restriction in this sense.
+                // As in cron, a field that starts with `*`, such as `*/2`, does not count as restricted.
                 either_day: !day.starts_with('*') && !weekday.starts_with('*'),
                 zone: zone.map(str::to_owned),
             }),
             _ => return Err(ScheduleError::Form),
         };
-        // The 30th of February is no day.
+        // Reject dates that never occur, such as February 30.
         if matches!(&schedule, Schedule::Cron(cron) if cron.next_local(0).is_none()) {
             return Err(ScheduleError::Never);
         }
@@ -162,7 +162,7 @@ impl Schedule {
         Ok(stored)
     }
 
-    /// Whether `text` starts with a macro such as `@daily`.
+    /// Returns whether `text` starts with a macro such as `@daily`.
     #[must_use]
     pub fn is_macro(text: &str) -> bool {
         let first = text
@@ -173,7 +173,7 @@ impl Schedule {
         first == "@every" || MACROS.iter().any(|(name, _)| *name == first)
     }
 
-    /// The name of the time zone, unless the schedule uses UTC.
+    /// Returns the name of the time zone, unless the schedule uses UTC.
     #[must_use]
     pub fn zone(&self) -> Option<&str> {
         match self {
@@ -182,7 +182,8 @@ impl Schedule {
         }
     }
 
-    /// Whether this host lacks the time zone. Due times then use UTC: a backup at the wrong hour is better than none.
+    /// Returns whether this host lacks the time zone. Due times then use UTC, because a backup at the wrong hour is
+    /// better than none.
     #[must_use]
     pub fn zone_is_missing(&self) -> bool {
         self.zone().is_some() && self.time_zone().is_none()
@@ -192,7 +193,7 @@ impl Schedule {
         TimeZone::get(self.zone()?).ok()
     }
 
-    /// The last due time at or before `now`, and after `since`; milliseconds since 1970.
+    /// Returns the last due time at or before `now` and after `since`. All times are milliseconds since 1970.
     #[must_use]
     pub fn last_due(&self, now: u64, since: u64) -> Option<u64> {
         let found = match (self, self.time_zone()) {
@@ -203,7 +204,7 @@ impl Schedule {
         found.filter(|due| *due > since)
     }
 
-    /// The first due time after `now`, milliseconds since 1970.
+    /// Returns the first due time after `now`, in milliseconds since 1970.
     #[must_use]
     pub fn next_after(&self, now: u64) -> Option<u64> {
         match (self, self.time_zone()) {
@@ -241,7 +242,7 @@ impl Cron {
         }
     }
 
-    /// The last match at or before `now`. The search ends with the day of `since`.
+    /// Returns the last match at or before `now`, searching back to the day of `since`.
     fn last_local(&self, now: u64, since: u64) -> Option<u64> {
         let mut latest = now % DAY_MS / MINUTE_MS;
         for day in (since / DAY_MS..=now / DAY_MS).rev() {
@@ -307,8 +308,8 @@ fn offset_ms(zone: &TimeZone, unix_ms: u64) -> Option<i64> {
     Some(i64::from(zone.to_offset(at).seconds()) * 1_000)
 }
 
-/// The first instant at which clocks in `zone` read `local` or later. A time that daylight saving repeats or skips is
-/// therefore due exactly once.
+/// Returns the first instant at which clocks in `zone` read `local` or later. A time that daylight saving repeats or
+/// skips is therefore due exactly once.
 fn first_reached(zone: &TimeZone, local: u64) -> Option<u64> {
     let local = utc((local / 1_000).cast_signed());
     let candidates = zone.to_ambiguous_timestamp(local);
@@ -353,7 +354,7 @@ fn length_ms(text: &str) -> Result<u64, ScheduleError> {
     }
 }
 
-/// Reads `*`, `5`, `1-5`, `*/6`, `1-30/2`, and lists of these.
+/// Parses a cron field (`*`, `5`, `1-5`, `*/6`, `1-30/2`, or a list of these) into a bit set.
 fn field(
     name: &'static str,
     text: &str,
@@ -395,7 +396,7 @@ fn field(
     Ok(bits)
 }
 
-/// 0 to 7 (both ends are Sunday), or names.
+/// Parses the weekday field: names, or numbers from 0 to 7, where both 0 and 7 are Sunday.
 fn weekdays(text: &str) -> Result<u64, ScheduleError> {
     let names = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
     let mut numbers = text.to_ascii_lowercase();
@@ -414,7 +415,7 @@ fn weekdays(text: &str) -> Result<u64, ScheduleError> {
 }
 
 impl fmt::Display for Schedule {
-    /// For messages; the settings keep the operator's own words.
+    /// A short form for messages. The settings keep the original text.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Schedule::Every(length) => write!(f, "every {} min", length / MINUTE_MS),

@@ -1,10 +1,10 @@
-//! A value that many hold and few change.
+//! A copy-on-write wrapper for values that are often cloned and rarely changed.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-/// A clone of it costs nothing. Whoever changes one changes it for himself alone.
+/// A copy-on-write value. Cloning is cheap, and changing one clone does not affect the others.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Shared<T>(Arc<T>);
 
@@ -28,7 +28,7 @@ impl<T: Clone> DerefMut for Shared<T> {
     }
 }
 
-/// It is written as the value itself.
+/// Serializes as the inner value.
 impl<T: Serialize> Serialize for Shared<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.0.serialize(serializer)

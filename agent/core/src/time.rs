@@ -1,22 +1,21 @@
-//! Time as an argument.
+//! Time values. The core never reads a clock, so callers pass these as arguments.
 
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// A point on this node's monotonic clock, in milliseconds since the agent started. For deciding when to look again
-/// and how old an observation is; never for a lease.
+/// A point on this node's monotonic clock, in milliseconds since the agent started. Used to schedule checks and to
+/// measure the age of observations, never for a lease.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct MonoTime(pub u64);
 
 impl MonoTime {
-    /// How long ago `earlier` was; zero if it lies ahead.
+    /// Returns the time elapsed since `earlier`; zero if `earlier` is in the future.
     #[must_use]
     pub fn since(self, earlier: MonoTime) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 
-    /// This point moved ahead by `by`.
     #[must_use]
     pub fn plus(self, by: Duration) -> MonoTime {
         MonoTime(
@@ -26,16 +25,17 @@ impl MonoTime {
     }
 }
 
-/// Wall-clock time in milliseconds since 1970, for people and history only: no decision may depend on it.
+/// Wall-clock time in milliseconds since 1970, for display, history, schedules and timed pauses. Safety never depends
+/// on it.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct WallTime(pub u64);
 
-/// One reading of the two clocks that a lease is measured with, in nanoseconds: `CLOCK_BOOTTIME`, which counts
-/// suspend but may be slewed by NTP, and `CLOCK_MONOTONIC_RAW`, which is never slewed but stops in suspend.
+/// One reading of the two lease clocks, in nanoseconds. `CLOCK_BOOTTIME` counts suspend but may be slewed by NTP.
+/// `CLOCK_MONOTONIC_RAW` is never slewed but stops in suspend.
 ///
-/// Neither is trusted alone. A holder takes its lease for over as soon as *one* clock says so, a voter takes its
-/// promise for over only when *both* do; any slew or suspend then only makes the pair safer.
+/// Neither is trusted alone. A lease expires as soon as *either* clock reaches its deadline, and a promise only when
+/// *both* have. Slew and suspend therefore only add safety margin.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockReading {
     /// `CLOCK_BOOTTIME`, nanoseconds.
@@ -45,7 +45,7 @@ pub struct ClockReading {
 }
 
 impl ClockReading {
-    /// Both clocks moved ahead by `by`: the deadline that lies `by` after this reading.
+    /// Returns the deadline that is `by` after this reading on both clocks.
     #[must_use]
     pub fn plus(self, by: Duration) -> ClockReading {
         let ns = u64::try_from(by.as_nanos()).unwrap_or(u64::MAX);
@@ -55,7 +55,7 @@ impl ClockReading {
         }
     }
 
-    /// The later of two deadlines, on each clock by itself.
+    /// Returns the later of two deadlines, separately for each clock.
     #[must_use]
     pub fn later(self, other: ClockReading) -> ClockReading {
         ClockReading {
@@ -64,7 +64,7 @@ impl ClockReading {
         }
     }
 
-    /// The earlier of two deadlines, on each clock by itself.
+    /// Returns the earlier of two deadlines, separately for each clock.
     #[must_use]
     pub fn earlier(self, other: ClockReading) -> ClockReading {
         ClockReading {
@@ -73,19 +73,19 @@ impl ClockReading {
         }
     }
 
-    /// For a holder: whether at least one clock has reached `deadline`.
+    /// Returns whether at least one clock has reached `deadline`. Used for leases.
     #[must_use]
     pub fn any_reached(self, deadline: ClockReading) -> bool {
         self.boot_ns >= deadline.boot_ns || self.raw_ns >= deadline.raw_ns
     }
 
-    /// For a voter: whether both clocks have reached `deadline`.
+    /// Returns whether both clocks have reached `deadline`. Used for promises.
     #[must_use]
     pub fn all_reached(self, deadline: ClockReading) -> bool {
         self.boot_ns >= deadline.boot_ns && self.raw_ns >= deadline.raw_ns
     }
 
-    /// Time until a holder must count `deadline` as reached (zero if it has been).
+    /// Returns the time until the first clock reaches `deadline`; zero if one has.
     #[must_use]
     pub fn until_any(self, deadline: ClockReading) -> Duration {
         let boot = deadline.boot_ns.saturating_sub(self.boot_ns);
@@ -93,7 +93,7 @@ impl ClockReading {
         Duration::from_nanos(boot.min(raw))
     }
 
-    /// Time until a voter may count `deadline` as reached (zero if it has been).
+    /// Returns the time until both clocks have reached `deadline`; zero if they have.
     #[must_use]
     pub fn until_all(self, deadline: ClockReading) -> Duration {
         let boot = deadline.boot_ns.saturating_sub(self.boot_ns);
@@ -101,7 +101,7 @@ impl ClockReading {
         Duration::from_nanos(boot.max(raw))
     }
 
-    /// Time that has passed since `earlier`, by whichever clock says more.
+    /// Returns the time elapsed since `earlier` on whichever clock has advanced more.
     #[must_use]
     pub fn since_longest(self, earlier: ClockReading) -> Duration {
         let boot = self.boot_ns.saturating_sub(earlier.boot_ns);

@@ -1,31 +1,30 @@
-//! How long a lease lasts, and the inequality that makes it safe.
+//! Lease timing parameters, and the constraint that makes them safe.
 
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The terms of a lease. `docs/safety.md` derives the inequality that [`Timing::check`] tests.
+/// The timing parameters of a lease. `docs/safety.md` derives the constraint that [`Timing::check`] tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
-    /// How often the holder renews, milliseconds (`r`).
+    /// The renewal interval in milliseconds (`r`).
     pub renew_ms: u64,
-    /// How long the holder may write after the *sending* of a renewal that a majority acknowledged, milliseconds
-    /// (`L_h`).
+    /// How long the holder may write after *sending* a renewal that a majority acknowledged, in milliseconds (`L_h`).
     pub lease_ms: u64,
-    /// The longest time from the end of the lease to the last reply that can leave the node, milliseconds (`F`).
+    /// The maximum time from the lease deadline until the last reply leaves the node, in milliseconds (`F`).
     pub fence_ms: u64,
-    /// How long a voter is bound after it acknowledged a renewal, milliseconds (`L_w`).
+    /// How long a voter is bound after a renewal arrives, in milliseconds (`L_w`).
     pub promise_ms: u64,
     /// The largest rate error of a host's `CLOCK_MONOTONIC_RAW`, parts per million (`rho`).
     pub clock_error_ppm: u64,
 }
 
-/// The longest time from the expiry of a watchdog to the moment at which its machine sends nothing more (`eps`), the
-/// lateness of the thread that pets it included, milliseconds.
+/// The maximum time from a watchdog's expiration until its machine stops sending (`eps`), including delays of the
+/// keepalive thread.
 pub const WATCHDOG_LATENESS_MS: u64 = 100;
-/// The shortest time for which petting is worth while (`P`), milliseconds: below it, one late answer resets the machine.
+/// The shortest usable keepalive window (`P`). With a shorter one, a single late reply would reset the machine.
 const WATCHDOG_PATIENCE_MS: u64 = 200;
 
-/// A set of terms by name.
+/// A named set of timing parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TimingProfile {
@@ -48,7 +47,7 @@ impl TimingProfile {
         TimingProfile::Wan,
     ];
 
-    /// The profile's name in settings and on the command line.
+    /// Returns the profile's name in settings and on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -59,14 +58,15 @@ impl TimingProfile {
         }
     }
 
-    /// Whether a silence of twice `longest_ms` would end before the kernel lease does, at five sixths of the lease.
+    /// Returns whether a silence of twice `longest_ms` would end before the kernel lease expires, at five sixths of the
+    /// lease.
     #[must_use]
     pub fn tolerates(self, longest_ms: u64) -> bool {
         let timing = self.timing();
         longest_ms <= (timing.lease_ms * 5 / 6 - timing.renew_ms) / 2
     }
 
-    /// The terms that the name stands for.
+    /// Returns the profile's parameters.
     #[must_use]
     pub fn timing(self) -> Timing {
         let (renew_ms, lease_ms, fence_ms, promise_ms) = match self {
@@ -85,14 +85,14 @@ impl TimingProfile {
     }
 }
 
-/// One comparison of the inequality, with both sides worked out.
+/// The result of evaluating one timing constraint.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TimingCheck {
-    /// What must hold, in words.
+    /// The constraint, in words.
     pub rule: String,
-    /// The same with the numbers filled in.
+    /// The constraint with the actual values.
     pub arithmetic: String,
-    /// Whether it holds.
+    /// Whether the constraint is met.
     pub holds: bool,
 }
 
@@ -121,21 +121,21 @@ impl Timing {
         Duration::from_millis(self.promise_ms)
     }
 
-    /// Whether these terms are meant for distant nodes, which also need longer Raft timeouts.
+    /// Returns whether these parameters are meant for distant nodes, which also need longer Raft timeouts.
     #[must_use]
     pub fn is_wan(&self) -> bool {
         self.renew_ms >= TimingProfile::Wan.timing().renew_ms
     }
 
-    /// Works out every condition on the terms. They are safe and live if all hold.
+    /// Evaluates every timing constraint. The parameters are safe and live if all are met.
     #[must_use]
     pub fn check(&self) -> Vec<TimingCheck> {
         let million = 1_000_000_u128;
         let rho = u128::from(self.clock_error_ppm);
         let (r, lease) = (u128::from(self.renew_ms), u128::from(self.lease_ms));
         let (fence, promise) = (u128::from(self.fence_ms), u128::from(self.promise_ms));
-        // The promise as its voter's fastest clock makes it, the lease as its holder's slowest clock makes it; in
-        // microseconds, each rounded to the unsafe side's disadvantage.
+        // Worst case, in microseconds: the voter's clock runs fast and the holder's runs slow. Both values are rounded
+        // conservatively.
         let shortest_promise = promise * 1_000 * million / (million + rho);
         let longest_lease = if rho >= million {
             u128::MAX / 2
@@ -179,11 +179,12 @@ impl Timing {
         ]
     }
 
-    /// For how long after the sending of the newest renewal that a majority acknowledged a watchdog with a timeout of
-    /// `timeout_s` seconds (`W`) may be petted (`P`); `None` if the terms leave no room for it.
+    /// Returns the keepalive window (`P`) for a watchdog with a timeout of `timeout_s` seconds (`W`), or `None` if the
+    /// parameters cannot accommodate that watchdog. The window starts when the latest renewal that a majority
+    /// acknowledged was sent.
     ///
-    /// It is the longest time for which
-    /// `L_w / (1 + rho) >= (P + W) / (1 - rho) + eps` holds: the machine is reset before a majority of the voters is free.
+    /// `P` is the largest value that satisfies `L_w / (1 + rho) >= (P + W) / (1 - rho) + eps`, so the machine resets
+    /// before a majority of the voters can release the epoch.
     #[must_use]
     pub fn watchdog_patience(&self, timeout_s: u64) -> Option<Duration> {
         let checks = self.watchdog_check(timeout_s);
@@ -196,7 +197,7 @@ impl Timing {
             .then(|| Duration::from_millis(room))
     }
 
-    /// The largest `P + W`, milliseconds of the holder's clock.
+    /// Returns the largest permitted `P + W`, in milliseconds of the holder's clock.
     fn watchdog_room_ms(&self) -> u64 {
         let million = 1_000_000_u128;
         let rho = u128::from(self.clock_error_ppm).min(million);
@@ -206,7 +207,7 @@ impl Timing {
         u64::try_from(room).unwrap_or(u64::MAX)
     }
 
-    /// Works out the conditions under which a watchdog with a timeout of `timeout_s` seconds is of use.
+    /// Evaluates the constraints for a watchdog with a timeout of `timeout_s` seconds.
     #[must_use]
     pub fn watchdog_check(&self, timeout_s: u64) -> Vec<TimingCheck> {
         let timeout = timeout_s.saturating_mul(1_000);
@@ -235,7 +236,7 @@ impl Timing {
         ]
     }
 
-    /// Whether every condition of [`Timing::check`] holds.
+    /// Returns whether every constraint of [`Timing::check`] is met.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         self.check().iter().all(|check| check.holds)
@@ -323,8 +324,8 @@ mod tests {
                 promise_ms: 30_000,
                 ..Timing::default()
             };
-            let patience = timing.watchdog_patience(1).expect("room enough").as_millis();
-            // (P + W) / (1 - rho) + eps against L_w / (1 + rho), both times (1 - rho)(1 + rho) and a million squared.
+            let patience = timing.watchdog_patience(1).expect("the watchdog fits").as_millis();
+            // Compare (P + W) / (1 - rho) + eps with L_w / (1 + rho), both multiplied by (1 - rho)(1 + rho) and 10^12.
             let (million, rho) = (1_000_000, u128::from(rho));
             let latest = |patience: u128| {
                 (patience + 1_000) * (million + rho) * million + 100 * (million - rho) * (million + rho)

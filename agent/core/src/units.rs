@@ -1,4 +1,4 @@
-//! Sizes and durations as people read and type them (docs/values.md).
+//! Parsing and display of sizes and durations (`docs/values.md`).
 //!
 //! Raft's `apply` must not call these parsers, because released agents accept fewer spellings. Convert user input to
 //! its stored form before proposing it.
@@ -43,7 +43,7 @@ impl fmt::Display for Span {
     }
 }
 
-/// A number and a noun with a regular plural: `1 step`, `2 steps`.
+/// Formats a number and a noun with a regular plural: `1 step`, `2 steps`.
 #[must_use]
 pub fn counted(number: impl fmt::Display, noun: &str) -> String {
     let number = number.to_string();
@@ -54,7 +54,7 @@ pub fn counted(number: impl fmt::Display, noun: &str) -> String {
 /// 1970-01-01 00:00. Unlike `jiff::Timestamp`, a `DateTime` covers all of the year 9999.
 pub const UNIX_EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
-/// The UTC date and time of a Unix time, clamped to the years -9999 to 9999.
+/// Converts a Unix time to a UTC date and time, clamped to the years -9999 to 9999.
 #[must_use]
 pub fn utc(unix_seconds: i64) -> DateTime {
     UNIX_EPOCH.saturating_add(SignedDuration::from_secs(unix_seconds))

@@ -1,5 +1,4 @@
-//! Observations: what was seen of a server, and when. Everything that a decision may look at is here or in the
-//! replicated state.
+//! Observations of servers and agents. These and the replicated state are the only inputs of a decision.
 
 use crate::ids::{DataId, Epoch, NodeId};
 use crate::not_streaming::NotStreaming;
@@ -11,34 +10,34 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What one look at a node's PostgreSQL showed.
+/// The result of one probe of a node's PostgreSQL server.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PgObservation {
-    /// The server's condition.
     pub server: Server,
-    /// The control file, where there is a data directory. Read from disk, so it is known of a stopped server too.
+    /// The control file, if there is a data directory. It is read from disk, so it is also available for a stopped
+    /// server.
     pub control: Option<ControlFile>,
-    /// `server_version_num`, such as 150018 or 180006; of the binaries where no server runs.
+    /// `server_version_num`, such as 150018 or 180006. Taken from the binaries if no server is running.
     pub version_num: u32,
-    /// The postmaster's process id.
     pub postmaster_pid: Option<i32>,
     /// Why the last start, rejoin or copy failed; cleared by the next success.
     pub trouble: Option<String>,
-    /// Settings that wait for a restart of the server.
+    /// Settings that are pending a restart.
     pub pending_restart: Vec<String>,
-    /// Settings that people made and that do not take effect, each with the reason.
+    /// User settings that do not take effect, each with the reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub without_effect: Vec<String>,
-    /// What the probes of server and disks say.
+    /// The results of the server and disk health probes.
     #[serde(default)]
     pub vitals: Vitals,
-    /// Which data directory it is; `None` where there is none, or where that cannot be read or written.
+    /// The data directory's ID; `None` if there is no data directory, or the ID cannot be read or written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data: Option<DataId>,
-    /// Why nothing in the data directory counts: it was written to without a grant. Kept in it until it was rewound.
+    /// Set, with the reason, if the data directory has diverged: it was written to without a grant, so its position
+    /// does not count. The mark remains until a rewind.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub strayed: Option<String>,
-    /// A copy that no server has recovered yet: its control file is that of its source.
+    /// The data directory is a copy that no server has recovered yet, so its control file is still that of the source.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unrecovered: bool,
     /// The data directory was set up as a standby by something other than pgctl.
@@ -50,19 +49,22 @@ pub struct PgObservation {
     /// Cluster-wide PostgreSQL settings for which this node's `node.toml` has another value.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overridden_settings: Vec<String>,
-    /// Of a server that is to follow another one and does not stream, or is held up: what was found out about that.
+    /// The diagnosis of a standby that has an upstream but is not streaming or is stalled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_streaming: Option<NotStreaming>,
-    /// Logical slots of the primary that would be gone if this standby were promoted.
+    /// Logical slots of the primary that would be lost if this standby were promoted.
     #[serde(default, skip_serializing_if = "MissingSlots::is_default")]
     pub missing_slots: MissingSlots,
-    /// On a primary: physical slots of readers outside of the cluster, and where their WAL begins; `None` while that is not known.
+    /// On a primary, the physical slots of consumers outside the cluster, with the oldest LSN that each retains; `None`
+    /// while unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outside_slots: Option<BTreeMap<String, Lsn>>,
-    /// Settings of a primary that an operator has lowered: they take effect when it is restarted where it is, and on standbys after that.
+    /// Settings that an operator has lowered on a primary. They take effect when the primary restarts in place, and on
+    /// the standbys after that.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lowered: Vec<String>,
-    /// Whether it shows a certificate of the cluster's own authority; `None` while it does not answer, and of agents that do not say.
+    /// Whether the server presents a certificate from the cluster's CA; `None` while it does not respond, and from
+    /// agents that do not report this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certified: Option<bool>,
     /// Only at a bootstrap with several data directories.
@@ -74,7 +76,7 @@ pub struct PgObservation {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MissingSlots {
     pub names: Vec<String>,
-    /// Copies are ready: the server takes them up when it starts.
+    /// Copies are ready, and the server will load them at its next start.
     pub at_start: bool,
     /// The standby has not compared its slots with the primary's since it started, so `names` may be incomplete.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -89,88 +91,89 @@ impl MissingSlots {
         *self == MissingSlots::default()
     }
 
-    /// The standby has all that the primary has, as far as is known.
+    /// Returns whether the standby has every slot that the primary is known to have.
     #[must_use]
     pub fn is_none(&self) -> bool {
         self.names.is_empty()
     }
 }
 
-/// A server's condition, as observed.
+/// The observed state of a server.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "kebab-case")]
 pub enum Server {
     /// The data directory does not exist or is empty.
     NoData,
-    /// There is a data directory that must not be touched: not PostgreSQL's, of another version, wrong owner.
+    /// The data directory must not be touched: it is not PostgreSQL's, is of another version, or has the wrong owner.
     Unusable { why: String },
-    /// A data directory, and no server process that uses it.
+    /// There is a data directory, but no server process uses it.
     Down,
-    /// A job of the agent's own is at work on the data directory: `initdb`, `base backup`, `rewind`.
+    /// The agent is running a job on the data directory: `initdb`, `base backup` or `rewind`.
     Busy { job: String },
-    /// There is a postmaster that does not take connections yet.
+    /// The postmaster is running but does not accept connections yet.
     Starting,
     /// In recovery.
     Standby(StandbyView),
-    /// Out of recovery: this server takes writes.
+    /// Out of recovery, and therefore writable.
     Primary(PrimaryView),
-    /// A postmaster is there, and a connection got no answer in time.
+    /// The postmaster is running, but a connection got no response in time.
     Unresponsive { why: String },
 }
 
-/// What a standby says of itself.
+/// The state of a running standby.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandbyView {
-    /// The end of the WAL that is safe on disk here: received and flushed, or found and replayed.
+    /// The end of the durable WAL, either received and flushed, or found on disk and replayed.
     pub position: Position,
-    /// How far it was replayed.
+    /// The replay position.
     pub replay: Lsn,
     /// Milliseconds since the last replayed transaction was committed; `None` if none was replayed yet.
     pub replay_age_ms: Option<u64>,
-    /// `primary_conninfo`'s host, port and application name as the running server has them; `None` when empty.
+    /// The running server's `primary_conninfo`; `None` if it is empty.
     pub upstream: Option<Upstream>,
-    /// The walreceiver, if one runs.
+    /// The WAL receiver, if one is running.
     pub receiver: Option<Receiver>,
     /// Replay is paused.
     pub replay_paused: bool,
 }
 
-/// Where a standby is told to stream from.
+/// The server that a standby is configured to stream from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upstream {
     pub host: String,
     pub port: u16,
-    /// Carries the epoch, such as `n2_e5`: an old primary's synchronous set never lists the names of a new epoch.
+    /// Includes the epoch, as in `n2_e5`, so an old primary's synchronous set never matches a standby of a new epoch.
     pub application_name: String,
-    /// The connection is encrypted, and the server has to show that it is the one at this address.
+    /// The connection uses TLS, and the upstream's certificate must match this address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub certified: bool,
-    /// It is of another cluster, whose connection string says the rest, and is followed while it takes writes.
+    /// The upstream belongs to another cluster, whose connection string supplies the remaining parameters. It is
+    /// followed while it accepts writes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub outside: bool,
 }
 
-/// A running walreceiver.
+/// A running WAL receiver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receiver {
-    /// It is connected and streams.
+    /// Whether it is connected and streaming.
     pub streaming: bool,
-    /// The last WAL end that the upstream told of.
+    /// The upstream's last reported end of WAL.
     pub latest_end: Lsn,
 }
 
-/// What a primary says of itself.
+/// The state of a running primary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrimaryView {
-    /// Its current timeline and the end of its flushed WAL.
+    /// The current timeline and the end of the flushed WAL.
     pub position: Position,
-    /// The history of its timeline, which tells a returning server whether it diverged.
+    /// The timeline history, which shows whether a rejoining server has diverged.
     pub history: TimelineHistory,
     /// `synchronous_standby_names` as a fresh connection sees it.
     pub synchronous_standby_names: String,
-    /// The connected walsenders.
+    /// The connected WAL senders.
     pub standbys: Vec<StandbyConnection>,
-    /// `pg_is_in_backup`-like jobs and prepared transactions do not matter here; default_transaction_read_only does.
+    /// Whether `default_transaction_read_only` is on.
     pub read_only: bool,
 }
 
@@ -186,47 +189,46 @@ pub struct StandbyConnection {
     pub replay: Lsn,
 }
 
-/// What a node tells the coordinator, and what everybody is told of it.
+/// The status that a node reports to the coordinator and that is shared with all nodes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeReport {
     pub node: NodeId,
     /// Changes with every start of the agent.
     pub incarnation: u64,
-    /// `None` on a witness, and before the first look.
+    /// `None` on a witness, and before the first probe.
     pub pg: Option<PgObservation>,
-    /// What this node's voter knows of the lease.
+    /// The lease state of this node's voter.
     pub voter: VoterReport,
-    /// What this node's holder side knows; `None` where it holds nothing.
+    /// The state of this node's lease; `None` if it is not a lease holder.
     pub holder: Option<HolderReport>,
-    /// The highest epoch below which this node has revoked its support, safe on its disk.
+    /// The node's durable pledge: it supports no epoch below this one.
     pub pledge: Epoch,
-    /// The Raft log index up to which this node has applied.
+    /// The last Raft log index that this node has applied.
     pub applied: u64,
-    /// The switchover for which the holder has made its checkpoint.
+    /// The switchover for which the lease holder has completed its checkpoint.
     pub prepared_for: Option<crate::ids::RequestId>,
-    /// What the holder is doing to prepare the current switchover.
+    /// The lease holder's progress in preparing the current switchover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preparation: Option<Preparation>,
-    /// The order of restarts in whose turn its server was started.
+    /// The restart request for which the server was restarted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restarted: Option<Restarted>,
-    /// Why this node does what it does, in the words of [`crate::reason`].
+    /// The checks behind this node's current decision.
     pub explain: Vec<crate::reason::Reason>,
-    /// The agent's version.
     pub agent_version: String,
-    /// The watchdog, where one is configured.
+    /// The watchdog, if one is configured.
     #[serde(default)]
     pub watchdog: Option<WatchdogReport>,
-    /// What fences its server when the agent does not; `None` on a witness.
+    /// The mechanisms that fence the server if the agent does not; `None` on a witness.
     #[serde(default)]
     pub fencing: Option<FencingReport>,
-    /// Of its archive; `None` on a node without a repository.
+    /// The archiving status; `None` on a node without a repository.
     #[serde(default)]
     pub archive: Option<ArchiveReport>,
-    /// The [feature level](crate::cluster::FEATURE_LEVEL) that its agent understands.
+    /// The [feature level](crate::cluster::FEATURE_LEVEL) that the agent supports.
     #[serde(default)]
     pub level: u64,
-    /// Whether its agent lets those in who do not have the cluster's secret; `None` of one that knows no secrets.
+    /// Whether the agent accepts unauthenticated clients; `None` from agent versions without authentication.
     #[serde(default)]
     pub open_port: Option<bool>,
     /// The longest delay of a lease datagram from each node since the agent started, beyond the renewal interval.
@@ -246,7 +248,7 @@ pub struct Preparation {
     pub request: crate::ids::RequestId,
     /// The first checkpoint is running. It may take any time while it makes progress.
     pub checkpointing: bool,
-    /// What the switchover is waiting for.
+    /// The condition that the switchover is waiting for.
     pub obstacle: String,
 }
 
@@ -255,7 +257,7 @@ pub struct Preparation {
 pub struct Progress {
     /// The node has acted on the log up to this index, and this report describes the result.
     pub effective: u64,
-    /// The lowest `effective` among the current reports that this node has of all nodes.
+    /// The lowest `effective` among the current reports that this node has received.
     pub visible: u64,
     /// The version of the cluster settings on which this report's `pending_restart` is based.
     pub settings_version: Option<u64>,
@@ -269,37 +271,38 @@ impl Progress {
     pub const MAX_AGE: Duration = Duration::from_secs(2);
 }
 
-/// A server that was restarted by an operator's order.
+/// The outcome of a server restart that an operator requested.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restarted {
     pub order: crate::ids::RequestId,
-    /// The settings with which it does not start, and why: it runs with those that it had before.
+    /// Set if the server did not start with the new settings: names them and the reason. The server runs with its
+    /// previous settings.
     pub held: Option<String>,
     /// The shutdown stalled, and the agent killed the server.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub killed: bool,
 }
 
-/// What a node says of its archive. It affects backups and the choice among safe failover candidates.
+/// A node's archiving status. It affects backups and the choice among safe failover candidates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveReport {
-    /// Files that its server waits to have archived.
+    /// The number of files waiting to be archived.
     pub ready: u64,
-    /// For how long the oldest of them has waited, milliseconds.
+    /// How long the oldest of those files has waited, in milliseconds.
     pub oldest_ready_ms: Option<u64>,
-    /// Since the agent started: archived, refused or failed, and put into quarantine.
+    /// The numbers of files archived, rejected or failed, and quarantined since the agent started.
     pub archived: u64,
     pub failed: u64,
     pub quarantined: u64,
-    /// Segments that were given up because the queue was too long, since the agent started.
+    /// The number of segments discarded since the agent started because the queue was too long.
     #[serde(default)]
     pub given_up: u64,
     /// Damaged WAL segments, and backups with damaged pages, since the agent started.
     #[serde(default)]
     pub damaged: u64,
-    /// Segments missing in a repository, at the last look; only the primary's node looks.
+    /// The number of segments missing from a repository at the last check. Only the primary's node checks.
     pub missing_segments: Option<u64>,
-    /// The claimed duties that it is at.
+    /// The scheduled jobs that this node has claimed and is running.
     pub duties: Vec<String>,
     /// Found by the same search as `missing_segments`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -314,104 +317,105 @@ pub struct ArchiveReport {
 pub struct Recoverable {
     pub from: crate::time::WallTime,
     pub to: Option<crate::time::WallTime>,
-    /// When its latest backups ended, oldest first.
+    /// The end times of the latest backups in the period, oldest first.
     pub backups: Vec<crate::time::WallTime>,
 }
 
-/// What keeps a server from outliving its node's lease when the agent cannot. Shown, and never decided by: the `F` of the
-/// lease's arithmetic counts on the slowest layer, so that it holds where the others are missing.
+/// The mechanisms that fence the server at the lease deadline if the agent cannot. For display only: `F` in the timing
+/// constraint assumes the slowest layer, so it holds even if the others are missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FencingReport {
-    /// The process beside the agent that ends the server.
+    /// The separate process that kills the server.
     pub guard: FenceLayer,
-    /// The kernel's timer, without which no client reaches the server.
+    /// The packet filter that blocks clients when its kernel timer expires.
     pub kernel_lease: FenceLayer,
 }
 
-/// One way to fence.
+/// The status of one fencing mechanism.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FenceLayer {
     pub state: FenceLayerState,
-    /// For people: what is missing or limited; empty where there is nothing to say.
+    /// A message about what is missing or limited; empty if there is no problem.
     pub detail: String,
 }
 
-/// Whether a way to fence would act.
+/// Whether a fencing mechanism is working.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FenceLayerState {
     On,
-    /// It is not wanted.
+    /// Disabled in the configuration.
     Off,
-    /// It is wanted, and does not work.
+    /// Enabled, but not working.
     Missing,
 }
 
-/// A node's watchdog: the device that resets the machine when nobody pets it.
+/// The status of a node's watchdog, the device that resets the machine when keepalives stop.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchdogReport {
-    /// The node is not to be promoted without it.
+    /// Whether the node may be promoted only with a watchdog.
     pub required: bool,
-    /// Its timeout (`W`), seconds.
+    /// The device's timeout (`W`) in seconds.
     pub timeout_s: u64,
     pub state: WatchdogState,
-    /// For people: the device, or why there is none.
+    /// A message that names the device, or explains why there is none.
     pub detail: String,
 }
 
-/// Whether a watchdog would act.
+/// The state of a watchdog device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum WatchdogState {
-    /// It resets the machine unless it is petted.
+    /// The device resets the machine unless it receives keepalives.
     Armed,
-    /// It is there, and armed as soon as this node holds the lease.
+    /// The device is available, and will be armed when this node holds the lease.
     Ready,
-    /// It is not there, or the terms of the lease leave no room for it.
+    /// The device is missing, or the lease timing parameters cannot accommodate it.
     Absent,
 }
 
-/// A voter's side of the lease.
+/// A voter's lease state.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterReport {
     /// The epoch of the last renewal that was acknowledged.
     pub epoch: Epoch,
-    /// How much longer the promise binds this voter, quarantine after a start included.
+    /// How much longer the voter is bound by its promise or its quarantine.
     pub bound_for: Duration,
-    /// How much longer it releases nothing because its agent has restarted, whatever receipt it is shown.
+    /// The remaining quarantine after an agent restart, during which the voter releases nothing even with a fence
+    /// receipt.
     #[serde(default)]
     pub quarantine: Duration,
-    /// Time since the last renewal of the current epoch arrived; `None` if none did since the start.
+    /// The time since the last renewal of the current epoch arrived; `None` if none has since the agent started.
     pub silent_for: Option<Duration>,
 }
 
-/// The holder's side of the lease.
+/// The lease holder's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderReport {
     pub epoch: Epoch,
-    /// Time left until this node must have stopped; zero once it is over.
+    /// The time until the lease expires; zero once it has.
     pub left: Duration,
-    /// The gate is open: a sync-acknowledged row was written under this epoch.
+    /// Whether the node accepts writes: the synchronous set has acknowledged a write in this epoch.
     pub gate_open: bool,
-    /// The server processes were ended under this epoch, and how.
+    /// The fence receipt, once the server has been stopped in this epoch.
     pub fenced: Option<FenceReceipt>,
 }
 
-/// The proof that a node's server can write nothing more under an epoch.
+/// Proof that a node's server can no longer write in an epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FenceReceipt {
-    /// The epoch that is over on that node.
+    /// The epoch that has ended on that node.
     pub epoch: Epoch,
     pub node: NodeId,
     pub incarnation: u64,
-    /// For a server that was shut down cleanly: the end of its WAL, the shutdown checkpoint included.
+    /// After a clean shutdown, the end of WAL including the shutdown checkpoint.
     pub clean_end: Option<Position>,
-    /// The data directory that this is the end of.
+    /// The data directory that `clean_end` refers to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data: Option<DataId>,
 }
 
-/// All that the coordinator may look at.
+/// The observations that are available to the coordinator.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ClusterView {
     /// The newest report of each node, and when it arrived.
@@ -419,7 +423,7 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// The report of `node` if it is no older than `age`.
+    /// Returns the report of `node` if it is no older than `age`.
     #[must_use]
     pub fn fresh(&self, node: NodeId, now: MonoTime, age: Duration) -> Option<&Shared<NodeReport>> {
         self.reports
@@ -430,13 +434,13 @@ impl ClusterView {
 }
 
 impl PgObservation {
-    /// The database cluster's identity, where there is a data directory.
+    /// Returns the system identifier, if there is a data directory.
     #[must_use]
     pub fn system_id(&self) -> Option<SystemId> {
         self.control.map(|control| control.system_id)
     }
 
-    /// How far this server's durable WAL reaches, where that is known and counts.
+    /// Returns the end of the server's durable WAL, unless it is unknown or the data directory has diverged.
     #[must_use]
     pub fn position(&self) -> Option<Position> {
         if self.strayed.is_some() {

@@ -1,38 +1,37 @@
-//! How a server and its disks do, by the probes: whether they answer, how much room is left, how often a start did not
-//! last.
+//! Results of the health probes of a server and its disks: response delays, free space and recent crashes.
 //!
-//! A server may run and not work. What a look at it shows ([`crate::view::Server`]) says whether it answered just now;
-//! this says for how long it has not, which is what decisions go by.
+//! A server can be running without working. [`crate::view::Server`] shows only whether it responded to the latest
+//! probe. These results show how long it has not responded, which is what decisions depend on.
 
 use serde::{Deserialize, Serialize};
 
-/// A probe that has waited for longer than this is late: named, but nothing is done about it yet. Milliseconds.
+/// A probe that has waited this long is late. It is reported, but does not yet cause a failover.
 pub const LATE_MS: u64 = 1_000;
-/// How far back starts that did not last are counted, milliseconds.
+/// The period over which crashes are counted.
 pub const CRASH_WINDOW_MS: u64 = 120_000;
-/// So many of them make a crash loop.
+/// This many crashes within [`CRASH_WINDOW_MS`] are a crash loop.
 pub const CRASH_LOOP: u32 = 3;
 
-/// What the probes of one node say.
+/// The health probe results of one node.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vitals {
-    /// A question on a session that is kept open.
+    /// A query on a persistent session.
     pub kept: Pulse,
-    /// A session opened for the question: a stopped postmaster leaves old sessions working.
+    /// A query on a new session. This detects a stopped postmaster, under which existing sessions keep working.
     pub fresh: Pulse,
     /// A commit that waits for no standby; on a primary only.
     pub commit: Pulse,
-    /// Sessions of clients; `None` while nobody could be asked.
+    /// Client connection usage; `None` while the server cannot be queried.
     pub connections: Option<Connections>,
-    /// The volumes of the data directory and of the WAL; one entry where they are the same.
+    /// The volumes of the data directory and of the WAL; one entry if they are the same.
     pub disks: Vec<Disk>,
-    /// How many starts of the server within [`CRASH_WINDOW_MS`] did not last: it ended soon, and nobody had told it to.
+    /// The number of times within [`CRASH_WINDOW_MS`] that the server exited unexpectedly soon after starting.
     pub crashes: u32,
-    /// How long ago the last of them was, milliseconds.
+    /// The time since the last of those crashes.
     pub crashed_ms_ago: Option<u64>,
     /// Unused. Agents of versions 0.1 and 0.2 reject a report without it.
     pub hangs: u32,
-    /// For how long the postmaster has been unable to run.
+    /// How long the postmaster has been unable to run.
     #[serde(default, skip_serializing_if = "Pulse::is_answered")]
     pub postmaster: Pulse,
     /// When an application's query was last seen to run or finish; `None` if none was.
@@ -46,40 +45,40 @@ pub struct Vitals {
     pub wal_advanced_ms_ago: Option<u64>,
 }
 
-/// One probe: how long it has been without an answer.
+/// The status of one health probe.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pulse {
-    /// Milliseconds since the first question that was not answered; zero once one is. Time in which the agent itself did
-    /// not run is left out.
+    /// The time since the first unanswered probe; zero after a response. Excludes time in which the agent itself was
+    /// not running.
     pub silent_ms: u64,
-    /// What came instead of the last answer.
+    /// The error of the last failed attempt.
     pub why: String,
 }
 
-/// How many sessions clients have, and may have.
+/// The current and the maximum number of client connections.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connections {
     pub used: u32,
-    /// `max_connections` without those that are reserved.
+    /// `max_connections` minus the reserved connections.
     pub limit: u32,
 }
 
-/// One volume.
+/// The status of one volume.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disk {
-    /// WAL is written here.
+    /// Whether the volume holds the WAL.
     pub wal: bool,
-    /// The data directory is here.
+    /// Whether the volume holds the data directory.
     pub data: bool,
-    /// The folder that was probed.
+    /// The directory that was probed.
     pub path: String,
-    /// A write that goes through to the disk.
+    /// The status of the write probe, which flushes to disk.
     pub pulse: Pulse,
-    /// Bytes that the server may still use; `None` while it is not known.
+    /// The space available to the server; `None` while unknown.
     pub free_bytes: Option<u64>,
-    /// The size of the volume, bytes.
+    /// The size of the volume.
     pub total_bytes: u64,
-    /// What the agent keeps on it to give up when it is full, bytes.
+    /// The size of the ballast file, which the agent releases when the volume is full.
     pub ballast_bytes: u64,
 }
 
@@ -88,7 +87,7 @@ impl Pulse {
         self.silent_ms == 0
     }
 
-    /// Whether the answer is overdue.
+    /// Returns whether the response is overdue.
     #[must_use]
     pub fn is_late(&self) -> bool {
         self.silent_ms >= LATE_MS
@@ -96,7 +95,7 @@ impl Pulse {
 }
 
 impl Connections {
-    /// Whether an ordinary client would be sent away.
+    /// Returns whether the server would reject an ordinary client.
     #[must_use]
     pub fn are_exhausted(&self) -> bool {
         self.used >= self.limit
@@ -104,7 +103,7 @@ impl Connections {
 }
 
 impl Disk {
-    /// What it is for, in a few words.
+    /// Names the volume's contents, for messages.
     #[must_use]
     pub fn purpose(&self) -> &'static str {
         match (self.data, self.wal) {
@@ -114,20 +113,21 @@ impl Disk {
         }
     }
 
-    /// Below how many free bytes it counts as full: `reserve`, or a tenth of a small volume.
+    /// Returns the free space below which the volume counts as full: `reserve`, or a tenth of the volume if that is
+    /// less.
     #[must_use]
     pub fn full_below(&self, reserve: u64) -> u64 {
         reserve.min(self.total_bytes / 10)
     }
 
-    /// Whether it counts as full.
     #[must_use]
     pub fn is_full(&self, reserve: u64) -> bool {
         self.free_bytes
             .is_some_and(|free| free < self.full_below(reserve))
     }
 
-    /// Whether a primary may be moved here: twice what counts as full, so that it does not come straight back.
+    /// Returns whether there is enough free space to move the primary here. Requires twice the threshold for a full
+    /// volume, so that the primary does not move back immediately.
     #[must_use]
     pub fn has_room(&self, reserve: u64) -> bool {
         self.free_bytes
@@ -136,13 +136,13 @@ impl Disk {
 }
 
 impl Vitals {
-    /// The volume that WAL is written to.
+    /// Returns the volume that holds the WAL.
     #[must_use]
     pub fn wal_disk(&self) -> Option<&Disk> {
         self.disks.iter().find(|disk| disk.wal)
     }
 
-    /// The probe of the server that has waited longest, and what it asks.
+    /// Returns the server probe that has waited longest, with its description.
     #[must_use]
     pub fn slowest(&self) -> (&'static str, &Pulse) {
         let all = [
@@ -159,9 +159,10 @@ impl Vitals {
         slowest
     }
 
-    /// For how long there has been evidence that the server serves no one, milliseconds: nothing answers and no WAL is
-    /// written, or commits are stuck, or no connection can be accepted; and no open connection is in use.
-    /// A failing login alone is no such evidence.
+    /// Returns how long there has been evidence that the server serves no client, in milliseconds.
+    ///
+    /// The evidence is that no existing connection is in use, and either no WAL is written while probes are unanswered
+    /// or commits are stuck, or no connection can be accepted. A failing login alone is not evidence.
     #[must_use]
     pub fn serves_no_one_ms(&self) -> u64 {
         let stuck = if self.clients_wait_for_wal {
@@ -177,7 +178,7 @@ impl Vitals {
             .min(self.client_served_ms_ago.unwrap_or(u64::MAX))
     }
 
-    /// For how long `disk` has stalled with no sign that the server can still use it, milliseconds.
+    /// Returns how long `disk` has stalled with no sign that the server can still use it, in milliseconds.
     #[must_use]
     pub fn stalled_ms(&self, disk: &Disk) -> u64 {
         let used = if disk.wal {
@@ -188,25 +189,25 @@ impl Vitals {
         disk.pulse.silent_ms.min(used.unwrap_or(u64::MAX))
     }
 
-    /// Whether every probe has its answer, or has not waited for long.
+    /// Returns whether no server or disk probe is late.
     #[must_use]
     pub fn are_in_time(&self) -> bool {
         !self.slowest().1.is_late() && !self.slowest_disk().is_some_and(|disk| disk.pulse.is_late())
     }
 
-    /// The volume whose write has waited longest.
+    /// Returns the volume whose write probe has waited longest.
     #[must_use]
     pub fn slowest_disk(&self) -> Option<&Disk> {
         self.disks.iter().max_by_key(|disk| disk.pulse.silent_ms)
     }
 
-    /// Whether the server dies again and again.
     #[must_use]
     pub fn crash_loops(&self) -> bool {
         self.crashes >= CRASH_LOOP
     }
 
-    /// Whether a primary could do its work here: the disk takes writes and has room, and the server stays up.
+    /// Returns whether this node could run a primary: its disks accept writes and have enough free space, and its
+    /// server responds and is not crash looping.
     #[must_use]
     pub fn fit_to_serve(&self, reserve: u64) -> bool {
         let disks_well = self

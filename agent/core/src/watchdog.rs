@@ -1,41 +1,43 @@
-//! When the machine's watchdog is armed, petted and closed.
+//! Decides when to arm the machine's watchdog, send it keepalives and disarm it.
 //!
-//! A watchdog that expires resets the machine, and with it every server that could still write. It is petted only while
-//! the newest renewal that a majority acknowledged is fresh, so that it expires before that majority is free
-//! ([`Timing::watchdog_patience`](crate::timing::Timing::watchdog_patience)), and it is closed only when there is nothing
-//! left to guard against.
+//! An expired watchdog resets the machine, which stops any server that could still write. Keepalives are sent only
+//! while the latest renewal that a majority acknowledged is recent, so the watchdog expires before that majority can
+//! release the epoch ([`Timing::watchdog_patience`](crate::timing::Timing::watchdog_patience)). The device is disarmed
+//! only once the server has stopped, or if the timing parameters no longer accommodate it.
 
 use crate::ids::Epoch;
 use crate::time::ClockReading;
 use std::time::Duration;
 
-/// What can be seen of the lease.
+/// The lease state from which the watchdog's next action is derived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sight {
     pub now: ClockReading,
-    /// The epoch whose lease is held, and when the newest renewal that a majority acknowledged was about to be sent.
+    /// The epoch of the lease, and the clock reading taken before sending the latest renewal that a majority
+    /// acknowledged.
     pub renewed: Option<(Epoch, ClockReading)>,
-    /// The newest epoch whose server has ended for certain.
+    /// The latest epoch whose server is known to have stopped.
     pub ended: Epoch,
-    /// For how long after a renewal the watchdog may be petted (`P`); `None` if the terms leave no room for one.
+    /// How long after a renewal keepalives may be sent (`P`); `None` if the timing parameters cannot accommodate a
+    /// watchdog.
     pub patience: Option<Duration>,
 }
 
-/// What is to be done with the device.
+/// The next operation on the watchdog device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
     Rest,
-    /// Open it: from now on the machine is reset unless it is petted.
+    /// Open the device. From then on, the machine is reset unless keepalives arrive.
     Arm(Epoch),
     Pet(Epoch),
-    /// Close it with the magic character: the machine is not reset.
+    /// Close the device with the magic character, so that it does not reset the machine.
     Close,
 }
 
-/// Decides; `armed` is the epoch for which the device was armed or last petted.
+/// Returns the next operation. `armed` is the epoch for which the device was armed or last sent a keepalive.
 ///
-/// Where the terms leave no room any more, an armed device is closed as well: a machine is not to be reset for a change
-/// of settings, and what the watchdog was to prove it does not prove.
+/// An armed device is also disarmed if the timing parameters no longer accommodate it: a settings change must not reset
+/// the machine, and the watchdog could not guarantee a timely reset anyway.
 #[must_use]
 pub fn decide(armed: Option<Epoch>, sight: &Sight) -> Order {
     let fresh = sight
@@ -63,7 +65,7 @@ mod tests {
         }
     }
 
-    /// At 1,000 ms, with the renewal of epoch 5 sent at 900 ms and a patience of 500 ms.
+    /// The state at 1,000 ms, with a renewal of epoch 5 sent at 900 ms and a keepalive window of 500 ms.
     fn sight() -> Sight {
         Sight {
             now: at(1_000),
@@ -96,7 +98,7 @@ mod tests {
             now: at(1_400),
             ..sight()
         };
-        assert_eq!(decide(armed, &late), Order::Rest, "neither petted nor closed");
+        assert_eq!(decide(armed, &late), Order::Rest, "no keepalive, but still armed");
     }
 
     #[test]
@@ -125,7 +127,7 @@ mod tests {
         assert_eq!(
             decide(Some(Epoch(5)), &over),
             Order::Rest,
-            "the lease is over, the server may live"
+            "the lease has ended, but the server may still be running"
         );
         let receipt = Sight {
             ended: Epoch(5),

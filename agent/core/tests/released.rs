@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 
 const RELEASED: &str = include_str!("released/0b0d566.txt");
 
-/// Variants that only a feature level above 0 allows to be written, and where that is seen to.
+/// Variants that are written only above feature level 0. The comments name the code that enforces this.
 const LATER_VARIANTS: [&str; 17] = [
-    // The command that raises it, proposed when every agent has said that it understands it.
+    // Raises the level. Proposed only when every agent has reported that it supports the new level.
     "Command::RaiseLevel",
-    // From level 2 on: the services of upgrades ask for it.
+    // From level 2 on: the upgrade services check the level.
     "Command::AdmitClients",
     "Cause::Adoption",
     "Command::PlanSwitchover",
@@ -39,15 +39,15 @@ const LATER_VARIANTS: [&str; 17] = [
     "TimingProfile::LanFastest",
 ];
 
-/// Fields that are written at level 0 as well. They stand in reports alone, of which older agents ignore what they do not know, and
-/// nobody needs them of an older agent.
+/// Fields that are also written at level 0. They occur only in reports, where older agents ignore unknown fields, and
+/// nothing requires them from an older agent.
 const ALWAYS_WRITTEN: [&str; 4] = [
-    // How an agent says that it understands more.
+    // Announces that an agent supports a higher level.
     "NodeReport.level",
-    // For people alone.
+    // Only displayed to users.
     "NodeReport.open_port",
     "ArchiveReport.damaged",
-    // Makes a server that was promoted by hand known earlier; without it, its next checkpoint does.
+    // Reveals a manual promotion early. Without it, the server's next checkpoint does.
     "ControlFile.min_recovery_timeline",
 ];
 
@@ -70,13 +70,14 @@ impl Shape {
 
 type Shapes = BTreeMap<String, Shape>;
 
-/// Of all serialized types in `folder`: `Type.field`, `Type::Variant` and `Type::Variant.field`. Reads what rustfmt writes.
+/// Collects `Type.field`, `Type::Variant` and `Type::Variant.field` for all serialized types in `folder`. Relies on
+/// rustfmt's layout.
 fn shapes_of(folder: &Path) -> Shapes {
     let mut shapes = Shapes::new();
     for path in sources(folder) {
         let text = fs::read_to_string(&path).expect("readable");
         let (mut item, mut variant, mut attributes) = (None::<(String, bool)>, String::new(), String::new());
-        // Of an attribute that goes over several lines.
+        // Whether a multi-line attribute is still open.
         let mut open = false;
         for line in text.lines() {
             let indent = line.len() - line.trim_start().len();
@@ -119,7 +120,7 @@ fn shapes_of(folder: &Path) -> Shapes {
                         (true, 4) => {
                             variant = format!("{name}::{word}");
                             shapes.insert(variant.clone(), shape);
-                            // Short ones stand on one line.
+                            // A short variant has its fields on the same line.
                             let fields = line.split_once('{').map_or("", |(_, fields)| fields);
                             for field in fields.split(',').filter_map(|field| field.split_once(": ")) {
                                 let shape = Shape {
@@ -145,7 +146,7 @@ fn sources(folder: &Path) -> Vec<PathBuf> {
     for entry in entries {
         let path = entry.expect("an entry").path();
         if path.ends_with("decide") {
-            // Decisions stay in the agent that has made them.
+            // Decisions are never sent to another agent.
         } else if path.is_dir() {
             found.extend(sources(&path));
         } else if path.extension().is_some_and(|extension| extension == "rs") {
@@ -181,7 +182,7 @@ fn whatever_is_new_is_left_out_where_older_agents_read() {
     );
     let types: BTreeSet<&str> = released.iter().map(|name| type_of(name)).collect();
     for (name, shape) in &now {
-        // Types that are new are only reached through something that is.
+        // A new type is reachable only through a new field or variant.
         if released.contains(name.as_str()) || !types.contains(type_of(name)) {
             continue;
         }
@@ -290,7 +291,7 @@ fn type_of(name: &str) -> &str {
     name.split(['.', ':']).next().unwrap_or_default()
 }
 
-/// Every name of a field in `value`.
+/// Collects all object keys in `value`, recursively.
 fn keys(value: &serde_json::Value, into: &mut BTreeSet<String>) {
     match value {
         serde_json::Value::Object(fields) => {
@@ -344,7 +345,7 @@ fn a_grant_at_level_0_says_nothing_that_older_agents_would_drop() {
         let command = Command::ChangeEpoch(Box::new(change.clone().decided_in(&state, &[])));
         let mut found = BTreeSet::new();
         keys(&serde_json::to_value(command).expect("plain data"), &mut found);
-        // The tag, and the numbers of nodes.
+        // Ignore the enum tag and node IDs.
         found.retain(|key| key != "do" && key.parse::<u64>().is_err());
         found
     };

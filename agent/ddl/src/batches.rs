@@ -1,5 +1,7 @@
-//! Whether an UPDATE can be run in batches, each committed, and mean the same as one statement. What is not known to be safe is
-//! not: a later batch that sees what an earlier one wrote writes wrong values.
+//! Decides whether an UPDATE has the same result when it runs in separately committed batches.
+//!
+//! The check is conservative and rejects everything that it cannot prove safe, because a batch that reads the output of
+//! an earlier batch would write wrong values.
 
 use crate::catalog::Catalog;
 use crate::catalog::functions::{Known, known};
@@ -7,11 +9,12 @@ use crate::model::{Body, Constraint, ConstraintKind, Name};
 use crate::read::{Subquery, UpdateParts, at_one_time, update_parts};
 use std::collections::BTreeSet;
 
-/// The time at which the update as a whole began. The agent sets it for each batch; without it, it is the batch's own.
+/// SQL for the start time of the whole update. The agent sets `pgctl.begun` for each batch. If it is unset, the batch's
+/// own start time is used.
 const BEGUN: &str =
     "coalesce(nullif(pg_catalog.current_setting('pgctl.begun', true), '')::timestamptz, pg_catalog.now())";
 
-/// Functions of usual extensions that look at nothing but what they are given.
+/// Functions of common extensions that read nothing but their arguments.
 const PLAIN: [&str; 24] = [
     "akeys",
     "crypt",
@@ -38,7 +41,7 @@ const PLAIN: [&str; 24] = [
     "uuid_generate_v5",
     "word_similarity",
 ];
-/// The server's functions whose value is the transaction's or the session's, or that run a query of their own.
+/// Built-in functions that depend on the transaction or session, or that run their own query.
 const NOT_PLAIN: [&str; 11] = [
     "age",
     "currval",
@@ -52,7 +55,6 @@ const NOT_PLAIN: [&str; 11] = [
     "inet_client_port",
     "cursor_to_xml",
 ];
-/// What makes one value of many rows.
 const OF_MANY: [&str; 14] = [
     "array_agg",
     "avg",
@@ -70,10 +72,11 @@ const OF_MANY: [&str; 14] = [
     "sum",
 ];
 
-/// The update in parts, ready to run in batches.
+/// Splits an UPDATE into the parts needed to run it in batches.
 ///
 /// # Errors
-/// Why it has to be one statement; empty where it is no plain update of one table.
+/// Returns the reason why the update must run as one statement. The reason is empty if `sql` is not a simple update of
+/// one table.
 pub fn of(sql: &str, table: &Name, catalog: &Catalog) -> Result<UpdateParts, String> {
     let mut parts = update_parts(sql).ok_or_else(String::new)?;
     let changed = catalog.changed_by_update(table)?;
@@ -167,7 +170,7 @@ fn subquery(query: &Subquery, changed: &BTreeSet<String>, catalog: &Catalog) -> 
     Ok(())
 }
 
-/// `SET a = DEFAULT`: what stands for it.
+/// Checks the default expressions that `SET a = DEFAULT` would evaluate.
 fn defaults(
     columns: &[String],
     table: &Name,
@@ -189,7 +192,7 @@ fn defaults(
     Ok(())
 }
 
-/// Keys that hold when all rows are changed, and need not hold between two batches.
+/// Rejects constraints that hold after the whole update but may be violated between two batches.
 fn keys(columns: &[String], table: &Name, catalog: &Catalog) -> Result<(), String> {
     let set = |column: &String| columns.contains(column);
     let own = catalog

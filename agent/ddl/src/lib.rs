@@ -1,8 +1,12 @@
-//! What a schema change does to a running PostgreSQL, judged from its text: no server, no files, no clock.
+//! Analyzes how a schema change affects a running PostgreSQL server. The analysis uses only the SQL text: this crate
+//! accesses no server, file or clock.
 //!
-//! [`read`] makes the [`model`] of a script, [`catalog`] keeps what is known of the schema, [`verdict`] judges one
-//! statement, [`lint`] whole sets, [`report`] writes it down; [`rules`] explains. [`plan`] makes steps of scripts, [`expand`]
-//! those that change a type or a name with the old and the new program side by side.
+//! * [`read`] parses a script into a [`model`].
+//! * [`catalog`] tracks the schema.
+//! * [`verdict`] analyzes one statement, and [`lint`] a set of scripts.
+//! * [`report`] formats the findings, and [`rules`] explains them.
+//! * [`plan`] turns scripts into rollout steps.
+//! * [`expand`] plans type changes and renames during which the old and the new application run concurrently.
 
 mod batches;
 pub mod catalog;

@@ -1,4 +1,5 @@
-//! Judges whole sets of scripts: what earlier statements made, what a transaction holds, what was suppressed and why.
+//! Analyzes a set of scripts. It tracks the objects that earlier statements created, the locks that the open
+//! transaction holds, and suppression comments.
 
 mod points;
 
@@ -13,7 +14,7 @@ use points::Points;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How a set is judged. From `.pgctl-ddl.toml` and the command line.
+/// Lint options from `.pgctl-ddl.toml` and the command line.
 #[derive(Debug, Clone, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields, default)]
 pub struct Options {
@@ -24,17 +25,18 @@ pub struct Options {
     pub portable: bool,
     /// Each file runs in a transaction of its own, as most migration tools do.
     pub transaction: bool,
-    /// Rules that say nothing, by id or name.
+    /// Disabled rules, by ID or name.
     pub ignore: Vec<String>,
-    /// Other severities than the rules' own, by id or name.
+    /// Severity overrides, by rule ID or name.
     pub severity: BTreeMap<String, Severity>,
-    /// The files are a history that tools of migration run over time, each in its own way; else they are run together, by us.
+    /// If true, the files are a migration history that a migration tool applies one by one. Otherwise pgctl runs them
+    /// together.
     #[serde(skip)]
     pub history: bool,
-    /// So many of the first files have been deployed: they are read for the schema, and nothing is said of them.
+    /// The number of leading files that are already deployed. They update the schema but produce no findings.
     #[serde(skip)]
     pub deployed: usize,
-    /// Files that their tool runs without a transaction, by what stands beside them.
+    /// Files that their migration tool runs without a transaction, according to an accompanying metadata file.
     #[serde(skip)]
     pub alone: BTreeSet<String>,
 }
@@ -54,16 +56,16 @@ impl Default for Options {
     }
 }
 
-/// The newest server that is judged.
+/// The newest supported major version of PostgreSQL.
 pub const NEWEST: u16 = 18;
-/// The oldest.
+/// The oldest supported major version of PostgreSQL.
 pub const OLDEST: u16 = 13;
 
 impl Options {
-    /// Reads a configuration file.
+    /// Parses a configuration file.
     ///
     /// # Errors
-    /// It is no TOML, a key is not known, a version is out of range, or a rule does not exist.
+    /// Fails on invalid TOML, an unknown key, an unsupported version or an unknown rule.
     pub fn parse(text: &str) -> Result<Options, String> {
         let options: Options = toml::from_str(text).map_err(|error| error.to_string())?;
         options.check()?;
@@ -94,7 +96,7 @@ impl Options {
     }
 }
 
-/// A statement and what was found.
+/// A statement with its analysis.
 #[derive(Debug, Clone)]
 pub struct Judged {
     pub statement: Statement,
@@ -109,15 +111,15 @@ pub struct JudgedFile {
     pub remarks: Vec<Remark>,
 }
 
-/// What a reader should know though nothing is wrong with a statement.
+/// A note about a file that is not a finding of any rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remark {
-    /// From 1.
+    /// The 1-based line number.
     pub line: usize,
     pub message: String,
 }
 
-/// What is said of scripts, and of parts of scripts, that take a migration back.
+/// The remark for a down migration, whether it is a whole file or a section.
 pub const LEFT_OUT: &str =
     "skipped: down migrations are read only from a separate file that is specified on its own";
 
@@ -127,15 +129,15 @@ pub fn schema(dump: &str) -> Catalog {
     read_schema(dump).0
 }
 
-/// Reads a file that somebody says is a dump of a schema. Also what a reader should know of it: a part that is missing in the
-/// file may be there in the schema.
+/// Reads a schema dump supplied by the user. Also returns a remark if the dump seems incomplete, in which case objects
+/// missing from it may still exist.
 ///
 /// # Errors
-/// There is no schema in it.
+/// Fails if the file contains no schema.
 pub fn given_schema(dump: &str) -> Result<(Catalog, Option<Remark>), Remark> {
     let (mut catalog, doubt) = read_schema(dump);
     let empty = catalog.tables.is_empty() && catalog.functions.is_empty() && catalog.domains.is_empty();
-    // A database without a table has a dump, too.
+    // The dump of an empty database is valid.
     if empty && !dump.contains("PostgreSQL database dump") {
         return Err(doubt.unwrap_or(Remark {
             line: 1,
@@ -146,7 +148,7 @@ pub fn given_schema(dump: &str) -> Result<(Catalog, Option<Remark>), Remark> {
     Ok((catalog, doubt))
 }
 
-/// The schema, and the first sign that it is not all of one.
+/// Returns the schema and the first sign, if any, that the dump is incomplete.
 fn read_schema(dump: &str) -> (Catalog, Option<Remark>) {
     let mut catalog = Catalog::default();
     catalog.complete = true;
@@ -175,7 +177,7 @@ fn read_schema(dump: &str) -> (Catalog, Option<Remark>) {
     (catalog, doubt)
 }
 
-/// Judges files together, in the order given.
+/// Analyzes files together, in the given order.
 #[must_use]
 pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options) -> Vec<JudgedFile> {
     files
@@ -226,7 +228,7 @@ fn lookalike(statement: &Statement) -> Option<Remark> {
     Some(Remark { line, message })
 }
 
-/// Who runs a file in a transaction, if anybody is known to.
+/// Returns the migration tool that wraps this file in a transaction, if one is recognized.
 fn runner_of(path: &str, text: &str, script: &Script, options: &Options) -> Option<Runner> {
     let runner = runner(path, text).filter(|_| options.history && !options.alone.contains(path))?;
     let mut statements = script
@@ -242,7 +244,7 @@ fn runner_of(path: &str, text: &str, script: &Script, options: &Options) -> Opti
 }
 
 impl JudgedFile {
-    /// A file that is no text, and why, for the reports.
+    /// Returns the result for a file that could not be decoded as text.
     #[must_use]
     pub fn unread(path: &str, line: usize, reason: &str) -> JudgedFile {
         let statement = Statement {
@@ -265,7 +267,7 @@ impl JudgedFile {
         }
     }
 
-    /// A file that was not read because it takes a migration back.
+    /// Returns the result for a file that was skipped because it is a down migration.
     #[must_use]
     pub fn left_out(path: &str) -> JudgedFile {
         JudgedFile {
@@ -279,19 +281,19 @@ impl JudgedFile {
     }
 }
 
-/// What one connection carries from statement to statement.
+/// The session state that persists from one statement to the next.
 struct Session<'o> {
     options: &'o Options,
-    /// Who runs the file in a transaction.
+    /// The migration tool that wraps the file in a transaction.
     runner: Option<Runner>,
     explicit_transaction: bool,
     utc: bool,
-    /// The statement that set one, as long as it holds.
+    /// The statement that set `lock_timeout`, while that setting is in effect.
     lock_timeout: Option<String>,
     advised: bool,
-    /// Tables held alone by the open transaction, in the order they were taken.
+    /// Tables that the open transaction has locked against writes, in locking order.
     held: Vec<Name>,
-    /// Values added to enumerations in the open transaction.
+    /// Enum values added in the open transaction.
     new_values: Vec<String>,
 }
 
@@ -347,7 +349,7 @@ impl<'o> Session<'o> {
                 }
             }
             if let Some(relation) = verdict.earlier.take() {
-                // What has been deployed is not written anew.
+                // Offer no fix, because rewriting is unnecessary if the earlier file is not deployed yet.
                 verdict.fix = None;
                 for finding in &mut verdict.findings {
                     finding.message.push_str(&format!(
@@ -368,7 +370,7 @@ impl<'o> Session<'o> {
         judged
     }
 
-    /// What only shows when statements are looked at together: H64, H75, H76, H78.
+    /// Applies the rules that depend on several statements: H46, H64, H75, H76 and H78.
     fn together(&mut self, statement: &Statement, verdict: &mut Verdict, catalog: &Catalog) {
         let mut say = |rule, severity, message: String, safe: &str| {
             verdict.findings.push(Finding {
@@ -465,7 +467,7 @@ impl<'o> Session<'o> {
             say("H76", Severity::Advice, message, "SET lock_timeout = '100ms';");
         }
         if let (Some(timeout), Some(fix)) = (&self.lock_timeout, &mut verdict.fix) {
-            // H46: it would give up, and leave an invalid index behind.
+            // H46: a lock timeout would cancel a CONCURRENTLY command and leave an invalid index.
             *fix = std::mem::take(fix)
                 .into_iter()
                 .flat_map(|step| {
@@ -534,7 +536,7 @@ impl<'o> Session<'o> {
             kept
         });
         if accepted {
-            // What somebody gave a reason for is not written anew.
+            // Do not rewrite a statement whose finding was deliberately suppressed.
             verdict.fix = None;
         }
         for finding in &mut verdict.findings {
@@ -580,7 +582,7 @@ fn concurrent(act: &Act) -> bool {
     }
 }
 
-/// The script with every statement that has a mechanical fix replaced by it, and how many were.
+/// Returns the script with all automatic fixes applied, and the number of statements replaced.
 #[must_use]
 pub fn fixed(text: &str, file: &JudgedFile) -> (String, usize) {
     let mut out = String::new();

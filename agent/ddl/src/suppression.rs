@@ -1,27 +1,27 @@
-//! What comments accept: `-- pgctl:ignore H45 because the table is tiny`.
+//! Parses suppression comments, such as `-- pgctl:ignore H45 because the table is tiny`.
 
 use crate::lint::Remark;
 use crate::rules::{RULES, find};
 
-/// Accepts findings of the statement that it stands at.
+/// The directive that suppresses findings of one statement.
 const STATEMENT: &str = "ignore";
-/// Accepts findings of the whole file.
+/// The directive that suppresses findings in the whole file.
 const FILE: &str = "ignore-file";
-/// The way back of an expansion, which is read elsewhere.
+/// The directive for an expansion's reverse conversion, which the `expand` module parses.
 const DOWN: &str = "down";
 
 pub struct Suppression {
-    /// By id.
+    /// The IDs of the suppressed rules.
     pub rules: Vec<&'static str>,
     pub reasoned: bool,
 }
 
-/// What a comment accepts for its statement.
+/// Parses a statement-level suppression.
 pub fn of_statement(comment: &str) -> Option<Suppression> {
     suppression(comment, STATEMENT)
 }
 
-/// What a comment accepts for its file.
+/// Parses a file-level suppression.
 pub fn of_file(comment: &str) -> Option<Suppression> {
     suppression(comment, FILE)
 }
@@ -35,20 +35,20 @@ fn suppression(comment: &str, wanted: &str) -> Option<Suppression> {
     })
 }
 
-/// The mark behind `pgctl:`, and what follows it.
+/// Returns the directive after `pgctl:` and the remaining text.
 fn marked(comment: &str) -> Option<(&str, &str)> {
     let rest = comment.strip_prefix("pgctl:")?;
     Some(rest.split_once(char::is_whitespace).unwrap_or((rest, "")))
 }
 
-/// The rules, as written, and the reason.
+/// Returns the rule names as written, and the reason.
 fn parts(rest: &str) -> (impl Iterator<Item = &str>, &str) {
     let (rules, reason) = rest.split_once("because").unwrap_or((rest, ""));
     let rules = rules.split(|c: char| c == ',' || c.is_whitespace());
     (rules.filter(|word| !word.is_empty()), reason)
 }
 
-/// Why a comment has no effect, or not all that it names.
+/// Returns a remark if a comment has an unknown directive or names an unknown rule.
 pub fn mistake(line: usize, comment: &str) -> Option<Remark> {
     let (mark, rest) = marked(comment)?;
     let (mut rules, _) = parts(rest);

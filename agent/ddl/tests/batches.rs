@@ -1,4 +1,4 @@
-//! An update is run in batches only where that means the same as one statement.
+//! Tests that an update runs in batches only if the result equals that of a single statement.
 
 use ddl::lint::{Options, schema};
 use ddl::plan::{PlanOptions, plan};

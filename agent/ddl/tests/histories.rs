@@ -1,4 +1,4 @@
-//! The migrations of a project, file by file, as its tool runs them.
+//! Tests linting a migration history, which a migration tool applies file by file.
 
 use ddl::catalog::Catalog;
 use ddl::lint::{JudgedFile, Options, fixed, lint, schema};
@@ -16,7 +16,7 @@ fn judged(files: &[(&str, &str)], catalog: Catalog) -> Vec<JudgedFile> {
     lint(&files, catalog, &options)
 }
 
-/// The rules that the last file breaks, with their severity.
+/// Returns the rule and severity of each warning and danger in the last file.
 fn said(files: &[(&str, &str)], catalog: Catalog) -> Vec<(&'static str, Severity)> {
     let judged = judged(files, catalog);
     let last = judged.last().expect("a file");
@@ -61,9 +61,9 @@ fn what_an_earlier_file_makes_may_be_in_use() {
     assert_eq!(
         (text.as_str(), count),
         (files[1].1, 0),
-        "what was deployed is not written anew"
+        "a statement on an object from an earlier file must not be fixed"
     );
-    // What the dump has is in use, whatever the files say.
+    // An object in the schema dump is always treated as in use.
     assert_eq!(dangers(&files[1..], schema(files[0].1)), ["H45"]);
 }
 
@@ -130,7 +130,7 @@ fn what_a_renamed_thing_costs_is_not_missed() {
         assert_eq!(!last.rewrites.is_empty(), rewrites, "{sql}: {last:?}");
         assert_eq!(!last.scans.is_empty(), scans, "{sql}: {last:?}");
     }
-    // The parent of a key, by its new name.
+    // A foreign key's referenced table is locked under its new name.
     let sql = "ALTER TABLE person RENAME TO people; ALTER TABLE pet DROP CONSTRAINT of_whom;";
     let judged = judged(&[("1.sql", sql)], schema(dump));
     let locks = &judged[0].statements[1].verdict.locks;

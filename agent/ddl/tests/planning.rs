@@ -1,4 +1,4 @@
-//! Scripts become steps that can be carried out one by one, each with the way in which it is taken up again.
+//! Tests how scripts are split into rollout steps, and how each step is classified and undone.
 
 use ddl::lint::{Options, schema};
 use ddl::plan::{Class, PlanOptions, Step, plan};
@@ -134,10 +134,10 @@ fn what_undoes_a_step_is_known_before_it_is_begun() {
         ["ALTER TABLE orders DROP CONSTRAINT c, DROP COLUMN a"]
     );
     assert_eq!(all[1].undo, ["DROP TABLE n"]);
-    assert!(all[2].undo.is_empty(), "what is dropped is gone");
+    assert!(all[2].undo.is_empty(), "a dropped column cannot be restored");
     let all_of = steps("ALTER TABLE orders ADD COLUMN b int, ALTER COLUMN amount SET STATISTICS 500");
-    assert!(all_of[0].undo.is_empty(), "how it was before is not known");
-    assert_eq!(all[3].undo, ["DROP VIEW v", "DROP TABLE a"], "last first");
+    assert!(all_of[0].undo.is_empty(), "the previous statistics target is unknown");
+    assert_eq!(all[3].undo, ["DROP VIEW v", "DROP TABLE a"], "undo runs in reverse order");
     let all = steps(
         "ALTER TABLE orders RENAME COLUMN amount TO sum; ALTER TABLE orders RENAME TO \"Sales\"; \
          ALTER TABLE customers RENAME CONSTRAINT customers_pkey TO pk; ALTER TABLE IF EXISTS parts RENAME TO pieces",
@@ -149,7 +149,7 @@ fn what_undoes_a_step_is_known_before_it_is_begun() {
         "ALTER TABLE customers RENAME CONSTRAINT pk TO customers_pkey",
         "",
     ];
-    assert_eq!(undone, expected, "names go back");
+    assert_eq!(undone, expected, "renames are reverted");
 }
 
 #[test]
@@ -296,5 +296,5 @@ fn a_file_can_be_one_transaction() {
     .expect("steps");
     assert_eq!(all.len(), 1);
     assert_eq!(all[0].sql.len(), 3);
-    assert!(all[0].undo.is_empty(), "rows cannot be taken back");
+    assert!(all[0].undo.is_empty(), "an INSERT cannot be undone");
 }

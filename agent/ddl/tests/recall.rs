@@ -1,4 +1,4 @@
-//! Every hazard's example is found by its rule, and nothing harmless is called a danger.
+//! Tests that each dangerous example triggers its rule, and that no harmless example is reported as dangerous.
 
 use ddl::lint::{Options, lint, schema};
 use ddl::rules::RULES;
@@ -24,7 +24,8 @@ fn hazards_are_found_and_harmless_statements_are_not() {
                 ));
             }
         }
-        // The new value of an enumeration and CONCURRENTLY are hazards only in company: tests/scripts.rs has them.
+        // New enum values and CONCURRENTLY are hazards only in combination with other statements. See
+        // `tests/scripts.rs`.
         match rule
             .severity
             .filter(|_| !matches!(rule.id, "H46" | "H64" | "H70"))

@@ -1,4 +1,4 @@
-//! `docs/ddl-rules.md` is what the rules say.
+//! Tests that `docs/ddl-rules.md` matches the rule definitions.
 
 use std::path::Path;
 

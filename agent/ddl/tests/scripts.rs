@@ -1,4 +1,4 @@
-//! Sets of scripts: transactions, tables made earlier, suppressions, fixes, and what is no SQL.
+//! Tests linting whole scripts: transactions, newly created tables, suppressions, fixes and invalid input.
 
 use ddl::catalog::Catalog;
 use ddl::lint::{JudgedFile, Options, fixed, given_schema, lint, schema};
@@ -78,7 +78,7 @@ fn situations() {
             "-- pgctl:ignore create-index because t is tiny\nCREATE INDEX i ON t (a);",
             vec![],
         ),
-        // What is rolled back was never made.
+        // A table whose creation is rolled back does not count as new.
         (
             "BEGIN; CREATE TABLE n (id int); ROLLBACK; CREATE INDEX i ON n (id);",
             vec!["H45"],
@@ -91,7 +91,7 @@ fn situations() {
             "BEGIN; SAVEPOINT s; CREATE TABLE n (id int); ROLLBACK TO SAVEPOINT s; COMMIT; CREATE INDEX i ON n (id);",
             vec!["H45"],
         ),
-        // What changes rows or tables without beginning with that word.
+        // Statements whose first keyword does not reveal their effect.
         ("EXPLAIN ANALYZE DELETE FROM t;", vec!["H73"]),
         ("EXPLAIN (ANALYZE, BUFFERS) UPDATE t SET a = 1;", vec!["H73"]),
         ("EXPLAIN (ANALYZE off) DELETE FROM t;", vec![]),
@@ -116,7 +116,7 @@ fn situations() {
             "ALTER TABLE ALL IN TABLESPACE slow SET TABLESPACE fast;",
             vec!["H51", "H78"],
         ),
-        // Only functions of one's own may hide something.
+        // Only user-defined functions can have unknown effects.
         ("VALUES (1);", vec![]),
         ("SELECT 1 WHERE (1 = 1);", vec![]),
         (
@@ -128,7 +128,7 @@ fn situations() {
             "CREATE FUNCTION f(int) RETURNS int STABLE LANGUAGE sql AS 'SELECT 1'; SELECT f(a) FROM t;",
             vec![],
         ),
-        // What every server's functions are is known.
+        // The volatility of built-in functions is known.
         ("ALTER TABLE t ADD c text DEFAULT repeat('x', 3);", vec![]),
         ("ALTER TABLE t ADD c float8 DEFAULT power(2, 3);", vec![]),
         ("ALTER TABLE t ADD c inet DEFAULT inet_client_addr();", vec![]),
@@ -154,7 +154,7 @@ fn situations() {
     }
 }
 
-/// Every finding of a rule in a script, on a schema, by severity.
+/// Counts the findings of `rule` for a script, given the schema `setup`.
 fn said(setup: &str, sql: &str, rule: &str) -> usize {
     let files = [("x.sql".to_owned(), sql.to_owned())];
     let judged = lint(&files, schema(setup), &Options::default());
@@ -171,7 +171,7 @@ fn what_only_company_or_a_catalogue_shows_is_said_once_and_only_then() {
     let parent = "CREATE TABLE p (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, a int);";
     let indexed = "CREATE TABLE t (id int PRIMARY KEY, a int); CREATE INDEX i ON t (a);";
     for (rule, setup, sql, expected) in [
-        // No lock_timeout: said at the first statement that would make others queue.
+        // A missing lock_timeout is reported only at the first blocking statement.
         (
             "H76",
             SCHEMA,
@@ -185,13 +185,13 @@ fn what_only_company_or_a_catalogue_shows_is_said_once_and_only_then() {
             0,
         ),
         ("H76", SCHEMA, "CREATE INDEX CONCURRENTLY i ON t (a);", 0),
-        // What a rewrite does to standbys.
+        // The effect of a table rewrite on standbys.
         ("H78", SCHEMA, "ALTER TABLE t ALTER a TYPE bigint;", 1),
         ("H78", SCHEMA, "ALTER TABLE t ADD c int;", 0),
-        // A subscriber does not know the column yet.
+        // A subscriber does not have the new column yet.
         ("H79", published, "ALTER TABLE t ADD c int;", 1),
         ("H79", SCHEMA, "ALTER TABLE t ADD c int;", 0),
-        // A key without an index, and an index twice.
+        // A foreign key without an index, and a duplicate index.
         (
             "H80",
             parent,
@@ -206,7 +206,7 @@ fn what_only_company_or_a_catalogue_shows_is_said_once_and_only_then() {
         ),
         ("H80", indexed, "CREATE INDEX CONCURRENTLY j ON t (a);", 1),
         ("H80", indexed, "CREATE INDEX CONCURRENTLY j ON t (a, id);", 0),
-        // Only a running server shows a vacuum: the plan says it, the linter never.
+        // Only a running server reveals a vacuum, so the plan reports it and the linter never does.
         ("H81", SCHEMA, "ALTER TABLE t ALTER a TYPE bigint;", 0),
     ] {
         assert_eq!(said(setup, sql, rule), expected, "{rule}: {sql}");
@@ -237,7 +237,7 @@ fn a_fix_replaces_the_statement_and_nothing_else() {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
-    /// Pieces of SQL in any order, cut anywhere: an answer, and never a panic.
+    /// Random sequences of SQL fragments must never cause a panic.
     #[test]
     fn mangled_sql_gets_an_answer(words in proptest::collection::vec(prop_oneof![
         Just("ALTER TABLE t".to_owned()), Just("ADD COLUMN".to_owned()), Just("c int".to_owned()), Just("(".to_owned()),
@@ -269,7 +269,7 @@ fn what_the_server_refuses_beside_a_default_partition_is_said_before() {
     );
 }
 
-/// A CHECK that says less than the bound proves nothing: the linter must not keep silent.
+/// A CHECK that is weaker than the bound does not avoid the scan, so the linter must report it.
 #[test]
 fn a_check_that_does_not_prove_the_bound_is_not_taken_for_one() {
     for (check, safe) in [

@@ -1,4 +1,4 @@
-//! The thread that ends the server's processes, and the only one that says that they have ended.
+//! The fencer thread. It kills the server's processes, and is the only source of fence receipts.
 
 use agent_core::ids::{DataId, Epoch};
 use agent_core::pg::Position;
@@ -6,55 +6,56 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// How long one attempt may take. A process that survives it sits in the kernel; the next attempt follows soon.
+/// The time limit of one attempt. A process that survives it is stuck in the kernel, and the next attempt follows
+/// shortly.
 const ATTEMPT: Duration = Duration::from_millis(500);
-/// The pause between attempts, so that a survivor does not cost a core; it doubles from the one to the other.
+/// The delay between attempts, so that a surviving process does not cost a whole CPU. It doubles up to the maximum.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
-/// How often a lasting reason for giving no receipt is said again.
+/// How often a persistent reason for withholding the receipt is logged again.
 const SAY_AGAIN: Duration = Duration::from_secs(10);
 
-/// Ends every process of the node's server within the given time, or says why it is not certain that there is none. Must not need a
-/// runtime, or the disk.
+/// Kills every process of the node's server within the given time, or returns why some may remain. It must not use an
+/// async runtime or the disk.
 pub type Kill = Box<dyn Fn(Duration) -> Result<Ended, String> + Send>;
 
-/// What was ended.
+/// The result of killing the server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Ended {
     pub processes: usize,
-    /// When the last of them could do nothing any more, which may be before it was gone.
+    /// The time until the last process could no longer run, which may be before it exited.
     pub powerless: Duration,
 }
 
-/// The node's server, as the fencer has hold of it.
+/// The operations that the fencer needs on the node's server.
 pub struct Hold {
     pub kill: Kill,
-    /// Whether nothing is left of a server that was shut down but what can acknowledge nothing.
+    /// Returns whether only processes that cannot acknowledge a commit remain of a server that was shut down.
     pub only_finishes: Box<dyn Fn() -> bool + Send>,
 }
 
-/// Where the WAL of a server that was shut down in order ends.
+/// The end of WAL of a server that was shut down cleanly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CleanEnd {
     pub at: Position,
-    /// The data directory that it was read from, if that has a mark.
+    /// The ID of the data directory that it was read from, if that has one.
     pub data: Option<DataId>,
 }
 
-/// The proof of the last fence.
+/// The result of the last fence, from which the fence receipt is issued.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Fenced {
-    /// No server of this node writes under this epoch, or an earlier one, any more.
+    /// No server of this node writes in this epoch or an earlier one anymore.
     pub epoch: Epoch,
-    /// How long it took from the order to the end of the last process.
+    /// The time from the request until the last process exited.
     pub took: Duration,
-    /// Where its WAL ends, if it was shut down in order.
+    /// The server's end of WAL, if it was shut down cleanly.
     pub clean_end: Option<CleanEnd>,
-    /// Up to which order this is the answer.
+    /// The number of the last request that this result covers.
     order: u64,
 }
 
-/// Ends the server when it is told to, on a thread of its own: neither the lease's clock nor the driver waits for it.
+/// Kills the server on request. It has its own thread, so that neither the lease thread nor the driver waits for it.
 #[derive(Clone)]
 pub struct Fencer {
     shared: Arc<Shared>,
@@ -68,19 +69,16 @@ struct Shared {
 
 #[derive(Default, Clone, Copy)]
 struct Order {
-    /// Counts the orders: each is carried out, whatever was done for its epoch before.
+    /// Counts the requests. Each one is executed, even if its epoch was fenced before.
     number: u64,
     epoch: Epoch,
     at: Option<Instant>,
-    /// The server was shut down, and its WAL ends there.
+    /// Set if the server was shut down cleanly.
     clean_end: Option<CleanEnd>,
 }
 
 impl Fencer {
-    /// Starts the thread.
-    ///
-    /// # Errors
-    /// If the operating system gives no thread.
+    /// Starts the fencer thread.
     pub fn start(hold: Hold) -> std::io::Result<Fencer> {
         let shared = Arc::new(Shared {
             ordered: Mutex::new(Order::default()),
@@ -96,8 +94,8 @@ impl Fencer {
         Ok(fencer)
     }
 
-    /// Takes note that the lease of `epoch` is over, which happens once: the server is ended. Returns at once; the same
-    /// again changes nothing.
+    /// Requests a fence because the lease of `epoch` has ended. Returns immediately. Repeated calls for the same epoch
+    /// have no effect.
     pub fn lease_over(&self, epoch: Epoch) {
         let mut order = self.shared.lock();
         if order.epoch < epoch {
@@ -105,15 +103,15 @@ impl Fencer {
         }
     }
 
-    /// Ends what runs here now, and waits until it is done. Whoever sees a server that may not be there asks for that each
-    /// time: that its epoch is over already says nothing about what was started, or promoted, since.
+    /// Kills any server that is running now, and waits until it is gone. Call it each time that a forbidden server is
+    /// seen: an earlier fence of its epoch proves nothing about a server started or promoted since.
     pub async fn end_server(&self, epoch: Epoch) -> Fenced {
         let number = self.shared.order(&mut self.shared.lock(), epoch, None);
         self.carried_out(number).await
     }
 
-    /// The server of `epoch` has noted on its disk that it is shut down, and that its WAL ends there. It may finish, if
-    /// nothing of it is left that could acknowledge a commit; otherwise it is ended.
+    /// Fences the server of `epoch`, whose control file records a shutdown at `clean_end`. Its remaining processes may
+    /// finish if none can acknowledge a commit; otherwise they are killed.
     pub async fn was_shut_down(&self, epoch: Epoch, clean_end: Option<CleanEnd>) -> Fenced {
         let number = self.shared.order(&mut self.shared.lock(), epoch, clean_end);
         self.carried_out(number).await
@@ -126,14 +124,14 @@ impl Fencer {
         done.map(|fenced| fenced.clone()).unwrap_or_default()
     }
 
-    /// Whether an order has not been carried out yet.
+    /// Returns whether a request is still pending.
     #[must_use]
     pub fn at_work(&self) -> bool {
         let ordered = self.shared.lock().number;
         self.shared.fenced.borrow().order < ordered
     }
 
-    /// Sees each fence.
+    /// Returns a channel that receives the result of each fence.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Fenced> {
         self.shared.fenced.subscribe()
@@ -146,7 +144,7 @@ impl Shared {
     }
 
     fn order(&self, order: &mut Order, epoch: Epoch, clean_end: Option<CleanEnd>) -> u64 {
-        // An order to end it stands above the word that it was shut down.
+        // A pending kill request takes precedence over a reported shutdown.
         let idle = self.fenced.borrow().order == order.number;
         order.number += 1;
         order.epoch = order.epoch.max(epoch);
@@ -234,7 +232,7 @@ mod tests {
         data: Some(DataId(7)),
     };
 
-    /// A fencer whose first attempts fail, and the number of its attempts.
+    /// Returns a fencer whose first `failures` attempts fail, and its attempt counter.
     fn fencer(failures: usize, only_finishes: bool) -> (Fencer, Arc<AtomicUsize>) {
         let attempts = Arc::new(AtomicUsize::new(0));
         let seen = attempts.clone();
@@ -267,7 +265,7 @@ mod tests {
         assert_eq!(attempts.load(Ordering::SeqCst), 1);
         let fenced = fencer.end_server(Epoch(2)).await;
         assert_eq!(attempts.load(Ordering::SeqCst), 2);
-        assert_eq!(fenced.epoch, Epoch(3), "what has ended stays so");
+        assert_eq!(fenced.epoch, Epoch(3), "the fenced epoch never decreases");
     }
 
     #[tokio::test]
@@ -284,7 +282,7 @@ mod tests {
         let fenced = fencer.was_shut_down(Epoch(3), Some(END)).await;
         assert_eq!(fenced.clean_end, None, "it may have written beyond that");
         assert_eq!(attempts.load(Ordering::SeqCst), 1);
-        // Without a mark on its disk nothing of it may finish.
+        // Without a recorded shutdown, no process may finish.
         let (fencer, attempts) = self::fencer(0, true);
         fencer.was_shut_down(Epoch(3), None).await;
         assert_eq!(attempts.load(Ordering::SeqCst), 1);

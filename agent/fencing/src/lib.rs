@@ -1,10 +1,16 @@
-//! Making this node's server unable to write, and the proof that it is.
+//! Fencing: prevents this node's server from acknowledging writes, and proves that it has stopped.
 //!
-//! Layers in place: the health endpoints close by the mere passing of time (`api`), the whole tree of server processes
-//! is ended ([`Fencer`]), and its end is told as a receipt, so that the voters release at once; the machine's watchdog
-//! resets it if this agent stops ([`watchdog`]); and other nodes turn it off ([`stonith`]).
+//! It has several layers:
+//! * The health endpoints fail as soon as the lease expires (`api`).
+//! * The [`Fencer`] kills all server processes and issues a fence receipt, so that the voters release the lease
+//!   immediately.
+//! * The [`guard`] kills the server at the deadline even if the agent is hung.
+//! * The [`kernel_lease`] blocks the server's TCP traffic.
+//! * The [`watchdog`] resets the machine if this agent stops.
+//! * Other nodes can power the machine off ([`stonith`]).
 //!
-//! *Invariant:* only the [`Fencer`] says that a server has ended, and only of one that is known by more than its place.
+//! Invariant: only the [`Fencer`] declares that a server has stopped, and only for a server that is identified by more
+//! than its path.
 
 mod fencer;
 pub mod guard;

@@ -1,4 +1,4 @@
-//! The validated `[fencing]` settings that this crate acts on.
+//! The validated `[fencing]` settings.
 
 use anyhow::Context;
 use pg_client::tls::Tls;
@@ -7,21 +7,20 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Whether a way to fence that not every machine has is used.
+/// Whether to use a fencing mechanism that not every machine supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FencePolicy {
     Off,
-    /// Where the machine permits it.
+    /// Use it if the machine supports it.
     Automatic,
-    /// Without it the agent does not start, or its node is not promoted.
+    /// Without it, the agent does not start or its node is not promoted.
     Required,
 }
 
 impl FencePolicy {
-    /// Every policy.
     pub const ALL: [FencePolicy; 3] = [FencePolicy::Off, FencePolicy::Automatic, FencePolicy::Required];
 
-    /// The policy's name in the file.
+    /// Returns the policy's name in the configuration file.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -32,18 +31,17 @@ impl FencePolicy {
     }
 }
 
-/// Something that can turn one node's machine off.
+/// A device that can power off one node's machine.
 #[derive(Clone, PartialEq, Eq)]
 pub struct FenceDevice {
-    /// The name of the node that it turns off.
+    /// The name of the node that it powers off.
     pub node: String,
-    /// How long to wait before it is used: of two nodes that would turn each other off, the one whose device has the
-    /// delay loses.
+    /// The delay before the device is used. If two nodes would power each other off, the one that must wait loses.
     pub delay: Duration,
     pub method: FenceMethod,
 }
 
-/// How a device is driven.
+/// The way in which a device is controlled.
 #[derive(Clone, PartialEq, Eq)]
 pub enum FenceMethod {
     /// A program that speaks the protocol of the ClusterLabs fence agents.
@@ -51,7 +49,7 @@ pub enum FenceMethod {
         program: PathBuf,
         options: BTreeMap<String, String>,
     },
-    /// A program of the operator's own.
+    /// A custom program.
     Command {
         program: PathBuf,
         arguments: Vec<String>,
@@ -59,15 +57,15 @@ pub enum FenceMethod {
     Http(Box<HttpCall>),
 }
 
-/// A device that is driven by HTTP.
+/// A device that is controlled over HTTP.
 #[derive(Clone, PartialEq, Eq)]
 pub struct HttpCall {
     pub method: String,
     pub url: String,
-    /// The status that says that the order was taken.
+    /// The status code that confirms the power-off request.
     pub expect: u16,
     pub status_url: String,
-    /// The status that says that the machine is off, if the text below is there, too.
+    /// The status code that means that the machine is off, provided that the body includes `status_contains`.
     pub status_expect: u16,
     pub status_contains: Option<String>,
     /// The only CAs that are trusted for HTTPS; `None` means the operating system's.
@@ -76,7 +74,7 @@ pub struct HttpCall {
 }
 
 impl fmt::Debug for FenceDevice {
-    /// Options and headers hold secrets, and stay out of logs.
+    /// Omits options and headers, which contain secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = match &self.method {
             FenceMethod::Agent { program, .. } | FenceMethod::Command { program, .. } => {
@@ -88,7 +86,7 @@ impl fmt::Debug for FenceDevice {
     }
 }
 
-/// Whether an option or header of that name is likely to be a secret.
+/// Returns whether an option or header of that name is likely to be a secret.
 #[must_use]
 pub fn is_secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase();

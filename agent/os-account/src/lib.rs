@@ -58,7 +58,7 @@ pub fn register(user: &User) -> io::Result<()> {
     Ok(())
 }
 
-/// The user ID that [`scope`] and [`command`] use.
+/// Returns the user ID that [`scope`] and [`command`] use.
 #[must_use]
 pub fn uid() -> u32 {
     ACCOUNT
@@ -87,7 +87,7 @@ pub fn scope<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     work()
 }
 
-/// `None` without a registered account, and inside a scope.
+/// Returns `None` if no account is registered, or inside a scope.
 fn account_to_switch_to() -> Option<&'static Account> {
     // An invalid ID changes nothing and returns the current one.
     ACCOUNT
@@ -136,8 +136,8 @@ fn switch_thread(uid: Uid, gid: Gid, groups: &[Gid]) -> io::Result<()> {
     }
 }
 
-/// A command that runs as the account, in `/`, with a clean environment. A `pre_exec` hook that `before` adds still
-/// runs with this process's rights.
+/// Builds a command that runs as the account, in `/`, with a clean environment. A `pre_exec` hook that `before` adds
+/// still runs with this process's rights.
 #[expect(unsafe_code, reason = "Command cannot set supplementary groups")]
 pub fn command(program: &Path, before: impl FnOnce(&mut Command)) -> Command {
     let mut command = Command::new(program);

@@ -293,7 +293,7 @@ pub fn open(path: &Path, options: &OpenOptions, flags: i32) -> io::Result<File> 
     )
 }
 
-/// Reads one of the server's standard files, whoever owns it. The caller must not report the raw contents.
+/// Reads one of the server's standard files, regardless of its owner. The caller must not report the raw contents.
 pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     limits::read_from(open(path.as_ref(), File::options().read(true), 0)?)
 }

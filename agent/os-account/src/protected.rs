@@ -1,4 +1,4 @@
-//! Determines who can modify a file or replace it with another one.
+//! Checks which users can modify or replace a file.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 pub(crate) const MAX_LINKS: u8 = 40;
 
-/// Whether only root or `account`, a user ID and a group ID, can modify `path` or a directory or link that leads to it.
+/// Returns whether only root or `account` (a user ID and a group ID) can modify `path` or a directory or link that
+/// leads to it.
 ///
 /// # Errors
 /// A component of the path is missing or inaccessible.
@@ -14,7 +15,7 @@ pub fn is_protected(path: &Path, account: (u32, u32)) -> io::Result<bool> {
     walk(&std::path::absolute(path)?, account, false, MAX_LINKS)
 }
 
-/// Whether root can use `path` without trusting another user. A missing file is not trusted.
+/// Returns whether root can use `path` without trusting another user. A missing file is not trusted.
 #[must_use]
 pub fn only_root_can_modify(path: &Path) -> bool {
     is_protected(path, (0, 0)).unwrap_or(false)

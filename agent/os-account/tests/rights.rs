@@ -1,4 +1,4 @@
-//! Root acts for the user "nobody" in a temporary directory.
+//! Tests in which root acts for the user `nobody` in a temporary directory.
 
 use nix::unistd::{Uid, User, getgroups};
 use os_account::managed;
@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-/// Passes a directory of root, which has a file "private", and a subdirectory that the account owns.
+/// Runs `test` with a root-owned directory that contains a file `private`, and a subdirectory that the account owns.
 fn with_directories(test: impl FnOnce(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
     if !test_support::require("root", Uid::effective().is_root(), "only root can switch users") {
         return Ok(());

@@ -74,7 +74,8 @@ impl Target {
         Err(ConnectError { last, log })
     }
 
-    /// Whether any host accepts connections; otherwise the result of the last host. Sends no password.
+    /// Returns `Accepting` if any host accepts connections, and otherwise the result of the last host. Sends no
+    /// password.
     pub async fn ping(&self) -> Ping {
         let mut result = Ping::NoResponse;
         for host in &self.hosts {
@@ -181,7 +182,8 @@ impl Target {
         }
     }
 
-    /// Whether the TLS handshake can begin. The read is unbuffered, so no plaintext passes for encrypted data.
+    /// Requests TLS, and returns whether the handshake can begin. The read is unbuffered, so that no plaintext can be
+    /// mistaken for encrypted data.
     async fn request_tls(&self, stream: &mut TcpStream) -> Result<bool, Error> {
         if self.get("sslnegotiation") == Some("direct") {
             return Ok(true);
@@ -302,7 +304,8 @@ fn socket_path(directory: &Path, port: u16) -> PathBuf {
     }
 }
 
-/// Why the session does not match `target_session_attrs`. PostgreSQL 14 and later report both settings at login.
+/// Returns why the session does not match `target_session_attrs`, if it does not. PostgreSQL 14 and later report both
+/// settings at login.
 async fn role_mismatch(connection: &mut Connection, wanted: &str) -> Result<Option<&'static str>, Error> {
     let standby = connection.reported("in_hot_standby");
     let read_only = connection.reported("default_transaction_read_only");

@@ -61,7 +61,7 @@ impl Client {
     }
 }
 
-/// The rows in the response to a simple query.
+/// Extracts the rows from the response to a simple query.
 #[must_use]
 pub fn text_rows(messages: Vec<SimpleQueryMessage>) -> Rows {
     let rows = messages.into_iter().filter_map(|message| match message {

@@ -104,7 +104,8 @@ impl Connection {
         Ok(self.table(command).await?.1)
     }
 
-    /// The rows of `command` by column name, without NULLs. For results whose columns depend on the server's version.
+    /// Runs `command` and returns its rows by column name, omitting NULLs. Use it for results whose columns depend on
+    /// the server's version.
     pub async fn records(&mut self, command: &str) -> Result<Vec<Record>, Error> {
         let (names, rows) = self.table(command).await?;
         let record = |row: Vec<Option<String>>| {
@@ -130,7 +131,7 @@ impl Connection {
         }
     }
 
-    /// The first column of the first row of `command`.
+    /// Runs `command` and returns the first column of the first row.
     pub async fn value(&mut self, command: &str) -> Result<String, Error> {
         let value = self
             .command(command)

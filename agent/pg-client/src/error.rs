@@ -1,4 +1,4 @@
-//! Errors of connections.
+//! Connection errors.
 
 use std::{fmt, io};
 
@@ -73,7 +73,7 @@ impl Error {
     }
 }
 
-/// No host gave a connection.
+/// No host accepted the connection.
 #[derive(Debug)]
 pub struct ConnectError {
     /// The failure at the last host that was tried.

@@ -1,8 +1,9 @@
 //! The PostgreSQL client of pgctl. It follows the chapter on connections in the manual of libpq 18.
 //!
-//! A [`Target`] describes where and how to log in. [`Target::connect`] selects a host, negotiates TLS and authenticates.
-//! The resulting [`Connection`] speaks the wire protocol, which is enough for replication commands and PgBouncer's admin
-//! console. For SQL, it is handed to `tokio-postgres`, whose own ways to connect are forbidden in `clippy.toml`.
+//! A [`Target`] describes where and how to log in. [`Target::connect`] selects a host, negotiates TLS and
+//! authenticates. The resulting [`Connection`] speaks the wire protocol, which is enough for replication commands and
+//! PgBouncer's admin console. For SQL, it is handed to `tokio-postgres`, whose own connect functions are forbidden in
+//! `clippy.toml`.
 
 mod attempt;
 mod client;

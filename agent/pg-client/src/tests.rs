@@ -12,7 +12,7 @@ fn resolve(string: &str) -> Result<Target, ConninfoError> {
 
 type Asked = Arc<Mutex<Vec<&'static str>>>;
 
-/// A server that says one thing to everybody, and is written down when it is asked.
+/// Starts a server that rejects every client with SQLSTATE `code`, and records its name on each connection.
 async fn server(name: &'static str, code: &str, asked: &Asked) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let port = listener.local_addr().expect("bound").port();
@@ -30,7 +30,7 @@ async fn server(name: &'static str, code: &str, asked: &Asked) -> u16 {
     port
 }
 
-/// A port at which nobody listens.
+/// Returns a port without a listener.
 async fn nobody() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     listener.local_addr().expect("bound").port()
@@ -74,7 +74,7 @@ async fn what_cannot_be_done_here_is_refused_and_not_ignored() {
 
 #[tokio::test]
 async fn a_socket_of_somebody_else_is_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let path = folder.path().join(".s.PGSQL.5432");
     let _listener = tokio::net::UnixListener::bind(path).expect("a socket");
     let string = format!(

@@ -1,14 +1,17 @@
-//! Small files of the agent's own that are either the old or the new one after a crash, never half of each.
+//! Atomic, durable replacement of the agent's small state files. After a crash, a file has either its old or its new
+//! content.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Makes `path` hold `bytes`; on return the content and the name are on disk. Nobody else may read it.
+/// Replaces the content of `path` with `bytes`, with mode 0600. On return, the content and the directory entry are on
+/// disk.
 ///
 /// # Errors
-/// If it cannot be written; the old content then stands, or the new.
+///
+/// Fails if the file cannot be written. It then has either its old or its new content.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".new");

@@ -1,7 +1,7 @@
 //! Named points at which a test can kill the agent. Release builds omit them.
 //!
 //! `PGCTL_FAILPOINTS` names a directory. A test arms a failpoint by creating a file of that name there. The first agent
-//! to reach the point removes the file and dies by SIGKILL, so the test can also tell that the point was reached.
+//! to reach the point removes the file and dies by SIGKILL, so the missing file shows that the point was reached.
 
 /// Kills this process if the failpoint `name` is armed.
 #[cfg(debug_assertions)]

@@ -1,8 +1,8 @@
-//! Network addresses as operators write them.
+//! Parses and formats network addresses in `host:port` form.
 
 use std::fmt;
 
-/// `host:port`, the host being a name, an IPv4 address, or an IPv6 address in brackets.
+/// A `host:port` address. The host is a name, an IPv4 address, or an IPv6 address in brackets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPort {
     /// Without brackets.
@@ -12,7 +12,7 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// Reads `host:port`; `None` if it is of another form.
+    /// Parses `host:port`. Returns `None` if `text` has another form.
     #[must_use]
     pub fn parse(text: &str) -> Option<HostPort> {
         let (host, port) = text.rsplit_once(':')?;

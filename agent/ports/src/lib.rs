@@ -1,4 +1,4 @@
-//! The ports between the agent's crates, and the host services that all of them use.
+//! The traits (ports) between the agent's crates, and the host services that all of them use.
 
 pub mod durable;
 pub mod failpoint;

@@ -1,9 +1,9 @@
-//! The addresses behind the names of the other agents.
+//! Resolves and caches the addresses of the other agents.
 //!
-//! A resolver may hang, and a record may be gone. So names are looked up beside whoever needs them, each by itself, and
-//! again and again: an address may change while agents run. What was found stays until something else is.
+//! A resolver may hang, a DNS record may disappear, and an address may change while agents run. Each name is therefore
+//! resolved repeatedly on its own background thread. Cached addresses are kept until a lookup returns new ones.
 //!
-//! *Invariant:* [`Names::known`] never waits, and no name waits for another.
+//! *Invariant:* [`Names::known`] never blocks, and no name waits for another.
 
 use crate::LookUp;
 use std::collections::BTreeMap;
@@ -13,36 +13,37 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// A look-up that takes longer than this is left to itself, and another may begin.
+/// After this time a lookup is considered hung, and another one may start.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// So many look-ups of one name may be under way, and so many of all names.
+/// The maximum number of concurrent lookups of one name. `OF_ALL` is the limit for all names.
 const OF_ONE: usize = 3;
 const OF_ALL: usize = 48;
-/// More addresses of one name are not used.
+/// The maximum number of addresses used per name.
 const ADDRESSES: usize = 4;
-/// How old an answer may be for a new connection, and how long that waits for a newer one if there is an older.
+/// The maximum age of a cached result for a new connection. If it is older, the connection waits `NEWER_WITHIN` for a
+/// refresh.
 const FOR_A_CONNECTION: Duration = Duration::from_secs(1);
 const NEWER_WITHIN: Duration = Duration::from_millis(100);
 /// A name that has never resolved may belong to a host that is still starting, so its warning is delayed.
 const WARN_AFTER: Duration = Duration::from_secs(60);
 
-/// What is known of names. Clones share it.
+/// A cache of resolved names. Clones share the same cache.
 #[derive(Clone)]
 pub struct Names(Arc<Shared>);
 
 struct Shared {
     resolver: Arc<dyn LookUp>,
     book: Mutex<BTreeMap<String, Entry>>,
-    /// Counts the look-ups that have ended.
+    /// The number of completed lookups.
     ended: watch::Sender<u64>,
 }
 
 #[derive(Default)]
 struct Entry {
     addresses: Vec<SocketAddr>,
-    /// When the newest look-up that has ended began, and when it ended.
+    /// The start and end time of the latest completed lookup.
     last: Option<(Instant, Instant)>,
-    /// When those began that have not ended.
+    /// The start times of the lookups in progress.
     under_way: Vec<Instant>,
     /// When the current series of failures began.
     failing_since: Option<Instant>,
@@ -59,7 +60,7 @@ impl LookUp for System {
 }
 
 impl Default for Names {
-    /// Those that the operating system resolves: one book for the whole process, as it has one resolver.
+    /// Returns the process-wide cache, which uses the operating system's resolver.
     fn default() -> Names {
         static SYSTEM: OnceLock<Names> = OnceLock::new();
         SYSTEM.get_or_init(|| Names::new(Arc::new(System))).clone()
@@ -76,10 +77,11 @@ impl Names {
         }))
     }
 
-    /// The addresses that are known of `name` (`host:port`), at once. If they are older than `age`, it is looked up beside.
+    /// Returns the cached addresses of `name` (`host:port`) without blocking. Starts a background lookup if they are
+    /// older than `age`.
     #[must_use]
     pub fn known(&self, name: &str, age: Duration) -> Vec<SocketAddr> {
-        // A numeric address is its own answer.
+        // A numeric address needs no lookup.
         if let Ok(address) = name.parse() {
             return vec![address];
         }
@@ -93,13 +95,14 @@ impl Names {
         entry.addresses.clone()
     }
 
-    /// Sees each look-up that has ended.
+    /// Returns a receiver that is notified of each completed lookup.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.0.ended.subscribe()
     }
 
-    /// Begins a look-up; it writes down what it finds once the caller has let go of the book.
+    /// Starts a lookup on a new thread, and returns whether it started. The thread stores its result once the caller
+    /// has released the cache lock.
     fn look_up(&self, name: &str, begun: Instant) -> bool {
         let (shared, name) = (Arc::clone(&self.0), name.to_owned());
         let thread = std::thread::Builder::new().name("names".to_owned());
@@ -113,8 +116,8 @@ impl Names {
         started.is_ok()
     }
 
-    /// The addresses for a new connection: waits for an answer where nothing is known, and only a moment where an older
-    /// one is.
+    /// Returns the addresses for a new connection. Waits for a lookup if nothing is cached, but only briefly if stale
+    /// addresses exist.
     pub(crate) async fn for_a_connection(&self, name: &str) -> Vec<SocketAddr> {
         let mut ended = self.watch();
         let begun = Instant::now();
@@ -126,7 +129,7 @@ impl Names {
                 return known;
             }
             if known.is_empty() {
-                // Whoever connects has a deadline for all of it.
+                // The caller enforces an overall connection timeout.
                 if ended.changed().await.is_err() {
                     return known;
                 }
@@ -153,7 +156,7 @@ impl Shared {
         self.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether what is known of `name` is new enough for a connection that is wanted since `begun`.
+    /// Returns whether the cached result for `name` is recent enough for a connection requested at `begun`.
     fn is_current(&self, name: &str, begun: Instant) -> bool {
         let book = self.lock();
         let last = book.get(name).and_then(|entry| entry.last);
@@ -164,7 +167,7 @@ impl Shared {
         let mut book = self.lock();
         let Some(entry) = book.get_mut(name) else { return };
         entry.under_way.retain(|other| *other != begun);
-        // One that hung may end after one that began later.
+        // A hung lookup may finish after one that started later.
         if entry.last.is_none_or(|(newest, _)| begun >= newest) {
             entry.last = Some((begun, Instant::now()));
             let found = found.and_then(|found| match found.is_empty() {
@@ -186,7 +189,7 @@ impl Shared {
                     entry.warned = false;
                     entry.addresses = found;
                 }
-                // What was found before is more than nothing.
+                // Keep the previous addresses, which are better than none.
                 Err(error) if !entry.warned => {
                     let since = *entry.failing_since.get_or_insert_with(Instant::now);
                     if !entry.addresses.is_empty() || since.elapsed() >= WARN_AFTER {

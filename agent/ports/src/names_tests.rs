@@ -1,22 +1,24 @@
+//! Tests of the address cache with a scripted resolver.
+
 use super::*;
 use crate::links::Connector;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use tonic::codegen::{Service, http::Uri};
 
-/// What a look-up is to end with; it waits until it is told.
+/// The result of a lookup.
 type Answer = io::Result<Vec<SocketAddr>>;
 
-/// A resolver that answers when, and what, the test says.
+/// A resolver whose lookups block until the test supplies their results.
 #[derive(Default)]
 struct Scripted {
-    /// The look-ups that have begun, in their order.
+    /// The lookups started so far, in order.
     asked: Mutex<Vec<(String, Sender<Answer>)>>,
 }
 
 impl LookUp for Scripted {
     fn look_up(&self, name: &str) -> Answer {
         let (sender, answer): (_, Receiver<Answer>) = channel();
-        self.asked.lock().expect("whole").push((name.to_owned(), sender));
+        self.asked.lock().expect("not poisoned").push((name.to_owned(), sender));
         answer
             .recv()
             .unwrap_or_else(|_| Err(io::Error::other("the test is over")))
@@ -25,13 +27,13 @@ impl LookUp for Scripted {
 
 impl Scripted {
     fn begun(&self, name: &str) -> usize {
-        let asked = self.asked.lock().expect("whole");
+        let asked = self.asked.lock().expect("not poisoned");
         asked.iter().filter(|(of, _)| of == name).count()
     }
 
-    /// Ends the look-up of `name` that began as the `nth`, counted from 0.
+    /// Completes the `nth` lookup of `name`, counted from 0.
     fn answer(&self, name: &str, nth: usize, answer: Answer) {
-        let asked = self.asked.lock().expect("whole");
+        let asked = self.asked.lock().expect("not poisoned");
         let found = asked.iter().filter(|(of, _)| of == name).nth(nth);
         found.expect("it was asked").1.send(answer).expect("it waits");
     }
@@ -62,7 +64,7 @@ fn a_numeric_address_needs_nobody() {
     let (names, scripted) = names();
     assert_eq!(names.known("10.0.0.1:7", NOW), [at("10.0.0.1:7")]);
     assert_eq!(names.known("[::1]:7", NOW), [at("[::1]:7")]);
-    assert!(scripted.asked.lock().expect("whole").is_empty());
+    assert!(scripted.asked.lock().expect("not poisoned").is_empty());
 }
 
 #[test]
@@ -134,7 +136,7 @@ async fn a_connection_goes_to_the_last_address_while_the_resolver_hangs() {
     let address = listener.local_addr().expect("bound");
     let _ = names.known("n:7", NOW);
     wait("it is looked up", || scripted.begun("n:7") == 1);
-    // Nobody listens at the first of them.
+    // Nothing listens on the first address.
     scripted.answer("n:7", 0, Ok(vec![at("127.0.0.1:1"), address]));
     wait("it is known", || !names.known("n:7", EVER).is_empty());
     {

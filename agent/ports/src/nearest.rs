@@ -1,4 +1,6 @@
-/// Of `known`, the name that `given` was probably meant to be; `None` if none is near.
+//! Suggests a correction for a misspelled name.
+
+/// Returns the name in `known` that is most similar to `given`, or `None` if none is close.
 #[must_use]
 pub fn nearest<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let scored = known

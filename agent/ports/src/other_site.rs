@@ -1,12 +1,12 @@
-//! The connection string of another cluster that this one is to follow, and what of it can be used.
+//! Parses and validates the connection string of a source cluster.
 
 use agent_core::cluster::OtherSite;
 use pg_client::conninfo::{Environment, Options, check, in_force};
 use std::collections::BTreeMap;
 
-/// What goes on to the server's own connections as it is.
+/// TLS options that are passed unchanged to the server's replication connections.
 const TLS: [&str; 5] = ["sslmode", "sslrootcert", "sslcert", "sslkey", "sslcrl"];
-/// These are passed on too, and override pgctl's defaults.
+/// Further options that are passed on. They override pgctl's defaults.
 const FURTHER: [&str; 13] = [
     "sslcrldir",
     "sslcertmode",
@@ -25,10 +25,11 @@ const FURTHER: [&str; 13] = [
 const USED: [&str; 4] = ["host", "port", "user", "password"];
 const PORT: u16 = 5432;
 
-/// Reads it. `slot`: a physical slot there, or empty.
+/// Parses the connection string `text`. `slot` names a physical replication slot on the source, or is empty.
 ///
 /// # Errors
-/// What is wrong with it, for the person who has written it.
+///
+/// Returns a message for the user if either is invalid.
 pub fn read(text: &str, slot: &str) -> Result<OtherSite, String> {
     let options = Options::parse(text).map_err(|error| {
         // The parser quotes the offending token, which can be a part of the password.
@@ -83,7 +84,7 @@ pub fn read(text: &str, slot: &str) -> Result<OtherSite, String> {
     })
 }
 
-/// The options for every connection to the source cluster. An option that would have no effect is an error.
+/// Returns the options for every connection to the source cluster. An option that would have no effect is an error.
 fn passed_on(options: &Options) -> Result<BTreeMap<String, String>, String> {
     let mut passed = BTreeMap::new();
     for (keyword, value) in options.iter() {

@@ -1,26 +1,26 @@
-//! Small texts on disk that carry a checksum, so that damage is never read as something that was not written.
+//! A checksummed format for small state files, so that corruption is never mistaken for valid content.
 
-/// The line before the text.
+/// The first line, which identifies the format.
 const FIRST: &str = "sealed";
 
-/// What stands in a file that should hold a sealed text.
+/// The result of decoding a file that should be checksummed.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Sealed<'a> {
-    /// What was written.
+    /// The checksum matches.
     Whole(&'a str),
-    /// No sealed text: one that an agent wrote before texts were sealed, or damage.
+    /// The header is missing. The file was written by an older agent, or is corrupt.
     Plain(&'a [u8]),
-    /// It was sealed and is not what was written.
+    /// The header is present, but the checksum does not match.
     Damaged,
 }
 
-/// `text`, which holds no line break, between a line that says that it is sealed and one with its checksum.
+/// Encodes `text`, which must not contain a line break, between a header line and a checksum line.
 #[must_use]
 pub fn seal(text: &str) -> String {
     format!("{FIRST}\n{text}\n{:08x}\n", crc32c::crc32c(text.as_bytes()))
 }
 
-/// Reads what [`seal`] made.
+/// Decodes the output of [`seal`].
 #[must_use]
 pub fn open(bytes: &[u8]) -> Sealed<'_> {
     let Some(rest) = bytes.strip_prefix(FIRST.as_bytes()) else {

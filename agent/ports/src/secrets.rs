@@ -1,8 +1,8 @@
-//! Passwords of the agents' own roles: nobody has to know them.
+//! Passwords of the agents' own PostgreSQL roles. No user needs to know them.
 
 use agent_core::cluster::Secrets;
 
-/// New ones, drawn at random.
+/// Generates new random passwords.
 #[must_use]
 pub fn new_secrets() -> Secrets {
     Secrets {

@@ -1,4 +1,4 @@
-//! What the agent asks systemd, where that runs the machine. `notify` has what it tells systemd.
+//! Queries systemd, if it manages the machine. Notifications to systemd are in the agent's `notify` module.
 
 use agent_core::units::Span;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -8,26 +8,27 @@ use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// There if and only if systemd runs the machine (sd_booted(3)).
+/// Exists if and only if systemd manages the machine (sd_booted(3)).
 const BOOTED: &str = "/run/systemd/system";
-/// An answer takes milliseconds. The next agent has to be there within the lease, so a manager that hangs is not waited for.
+/// A reply normally takes milliseconds. A restarted agent must be back within the lease, so a hung systemd is not
+/// waited for.
 const ANSWER: Duration = Duration::from_millis(500);
 
-/// Whether systemd runs this machine, and with it the tree of control groups.
+/// Returns whether systemd manages this machine, and therefore its control group tree.
 #[must_use]
 pub fn is_there() -> bool {
     Path::new(BOOTED).exists()
 }
 
-/// Whether the machine is being turned off or started anew: systemd says so from the moment on in which it decides what is to be
-/// stopped, before it stops anything. Waits for an answer: not for a thread that others wait for.
+/// Returns whether the machine is shutting down or rebooting. systemd reports this as soon as it has planned the
+/// shutdown, before it stops any unit. Blocks, so do not call it on a latency-sensitive thread.
 #[must_use]
 pub fn stops_the_machine() -> bool {
-    // Root reaches systemd without the message bus, which may be stopped already.
+    // Root can reach systemd without D-Bus, which may already have stopped.
     is_there() && ask(&["is-system-running"]).is_some_and(|said| said == "stopping")
 }
 
-/// Whether systemd is stopping this process's service without starting it again.
+/// Returns whether systemd is stopping this process's service, as opposed to restarting it.
 #[must_use]
 pub fn stops_this_service() -> bool {
     let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
@@ -38,13 +39,13 @@ pub fn stops_this_service() -> bool {
     jobs.is_some_and(|jobs| jobs.split_whitespace().nth(2) == Some("stop"))
 }
 
-/// Whether the control groups below `unit` are the unit's own affair.
+/// Returns whether systemd delegates the control groups below `unit` to that unit.
 #[must_use]
 pub fn delegates_to(unit: &str) -> bool {
     ask(&["show", "--property=Delegate", "--value", unit]).is_some_and(|said| said == "yes")
 }
 
-/// The folders that systemd has made for this process (`RuntimeDirectory=`).
+/// Returns the directories that systemd created for this process (`RuntimeDirectory=`).
 #[must_use]
 pub fn runtime_folders() -> Vec<PathBuf> {
     let listed = std::env::var_os("RUNTIME_DIRECTORY").unwrap_or_default();
@@ -53,7 +54,7 @@ pub fn runtime_folders() -> Vec<PathBuf> {
         .collect()
 }
 
-/// What `systemctl` answers; `None` if it does not within [`ANSWER`].
+/// Runs `systemctl` and returns its output, or `None` if it does not finish within [`ANSWER`].
 fn ask(arguments: &[&str]) -> Option<String> {
     let mut command = Command::new("systemctl");
     command.args(arguments);
@@ -74,12 +75,12 @@ fn ask(arguments: &[&str]) -> Option<String> {
         );
         let _ = child.kill();
     }
-    // It has closed its output, or was killed: its end is near. Its status says nothing that its words do not.
+    // The child has closed its output or was killed, so it exits soon. Its exit status adds nothing to its output.
     let _ = child.wait();
     said.map(|said| said.trim().to_owned())
 }
 
-/// Everything up to the end of `output`; `None` if that does not come in time.
+/// Reads `output` to EOF. Returns `None` on timeout.
 fn read_all(mut output: ChildStdout, within: Duration) -> Option<String> {
     let begun = Instant::now();
     let mut text = Vec::new();

@@ -1,4 +1,4 @@
-//! What the crates need from each other, as traits, so that none of them depends on another.
+//! The interfaces between the agent's crates. They are traits, so that none of these crates depends on another.
 
 use agent_core::cluster::{
     Applied, ClusterState, Command, Member, Membership, OtherSite, Rejected, RestoreTarget, ServerSettings,
@@ -16,159 +16,165 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Turns `host:port` into addresses.
+/// Resolves `host:port` to socket addresses.
 pub trait LookUp: Send + Sync + 'static {
-    /// Has a thread to itself, and may hang.
+    /// Resolves `name`. Runs on a dedicated thread and may block indefinitely.
     ///
     /// # Errors
-    /// There is no such name, or nobody to ask.
+    ///
+    /// Fails if the name does not exist or no name server responds.
     fn look_up(&self, name: &str) -> std::io::Result<Vec<std::net::SocketAddr>>;
 }
 
-/// Why a request to the cluster got no answer of the state machine.
+/// The reason why a proposal failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// The state machine refused the command.
+    /// The state machine rejected the command.
     #[error(transparent)]
     Rejected(#[from] Rejected),
-    /// No Raft leader could be reached within the deadline; the command was not accepted by anyone.
+    /// No Raft leader was reachable within the deadline. No node accepted the command.
     #[error(
         "could not reach a Raft leader within {} ({detail}); run \"pgctl status\" on each node \
          to check that a majority of the agents are running and connected",
         Span(*waited)
     )]
     NoLeader { waited: Duration, detail: String },
-    /// The Raft leader took the command, and its answer did not come: it may or may not have been carried out.
+    /// The Raft leader accepted the command, but no reply arrived. The command may or may not have been applied.
     #[error("outcome is unknown ({detail}); check \"pgctl events\", or retry with the same request ID")]
     Unknown { detail: String },
-    /// This node's consensus has stopped.
+    /// Raft has stopped on this node.
     #[error("Raft has stopped on this node ({detail}); check the agent's log and restart the agent")]
     Stopped { detail: String },
 }
 
-/// The replicated state, and the way to change it, from any node.
+/// Reads and changes the replicated state, from any node.
 pub trait Consensus: Send + Sync + 'static {
-    /// The newest state that this node has applied.
+    /// Returns the latest state that this node has applied.
     fn state(&self) -> Arc<ClusterState>;
-    /// Sees each newly applied state.
+    /// Returns a receiver that is notified of each newly applied state.
     fn watch(&self) -> tokio::sync::watch::Receiver<Arc<ClusterState>>;
-    /// This node's number.
+    /// Returns this node's ID.
     fn node_id(&self) -> NodeId;
     /// Whether this node is still a member.
     fn membership(&self) -> Membership {
         Membership::Member
     }
-    /// The Raft leader as far as this node knows.
+    /// Returns the Raft leader known to this node.
     fn raft_leader(&self) -> Option<NodeId>;
-    /// How long this node's writes of the Raft log take; `None` before the first.
+    /// Returns the latency of this node's Raft log writes, or `None` before the first write.
     fn log_writes(&self) -> Option<LogWrites> {
         None
     }
-    /// Whether this node is the Raft leader, has heard of a majority lately, and has applied all that was committed
-    /// when it became leader.
+    /// Returns whether this node is the Raft leader, has had recent contact with a majority, and has applied all
+    /// entries committed before its election.
     fn leads(&self) -> bool;
-    /// The log index up to which this node has applied.
+    /// Returns the index of the last log entry that this node has applied.
     fn applied_index(&self) -> u64;
-    /// Comes back, with the reason, when this node's consensus has stopped and will not come back by itself.
+    /// Waits until Raft has stopped permanently on this node, and returns the reason.
     fn failed(&self) -> BoxFuture<'_, String>;
-    /// Has `command` committed and applied, through whichever node is the Raft leader.
+    /// Commits and applies `command`, forwarding it to the Raft leader if necessary.
     fn propose(&self, command: Command, deadline: Duration) -> BoxFuture<'_, Result<Applied, ProposeError>>;
-    /// Gives a new member its number and takes it into the group, first as a learner, then as a voter. Returns as
-    /// soon as the number is given; the Raft leader makes it a voter once its agent is there and has caught up.
+    /// Assigns a new member its ID and adds it to the Raft group. Returns as soon as the ID is assigned. The member
+    /// starts as a learner, and the Raft leader makes it a voter once its agent is running and has caught up.
     fn add_member(&self, request: RequestId, member: Member) -> BoxFuture<'_, Result<NodeId, ProposeError>>;
     /// Revokes a member's vote, waits until the lease no longer needs it, and deletes the member.
     fn remove_member(&self, request: RequestId, node: NodeId) -> BoxFuture<'_, Result<(), ProposeError>>;
 }
 
-/// What one agent's fence devices said of a machine, or did to it.
+/// The result of one agent's attempt to query or power off a machine through its fence devices.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceTest {
-    /// The agent's node.
+    /// The node whose agent made the attempt.
     pub by: NodeId,
-    /// `on`, `off`, or empty where the device gave no answer.
+    /// `on`, `off`, or empty if the device did not respond.
     pub power: String,
     /// The program or URL, without secrets.
     pub device: String,
-    /// The end of what it said.
+    /// The tail of the device's output.
     pub output: String,
-    /// Why it gave no answer; empty where it did.
+    /// Why the device did not respond. Empty on success.
     pub error: String,
     pub elapsed: Duration,
 }
 
 /// The fence devices of all agents.
 pub trait FenceDevices: Send + Sync + 'static {
-    /// Asks every agent but `target`'s own whether that machine is on. Changes nothing.
+    /// Has every agent except `target`'s own query that machine's power state. Changes nothing.
     fn test(&self, target: NodeId) -> BoxFuture<'_, Vec<DeviceTest>>;
-    /// Has the agent of `by` turn the machine of `target` off. If it held the newest epoch, the proof is recorded.
+    /// Has the agent on `by` power off the machine of `target`. If `target` held the latest epoch, the proof is
+    /// recorded.
     fn turn_off(&self, target: NodeId, by: NodeId) -> BoxFuture<'_, DeviceTest>;
 }
 
-/// The server beside this agent, as far as an operator may order something of it.
+/// Operations that an operator can request on this agent's PostgreSQL server.
 pub trait ServerHere: Send + Sync + 'static {
-    /// Has it read its configuration files again.
+    /// Reloads the server's configuration files.
     ///
     /// # Errors
-    /// What it refuses there.
+    ///
+    /// Returns the settings errors that the server reports.
     fn reload(&self) -> BoxFuture<'_, Result<(), String>>;
     /// Checks that this standby can be reinitialized now.
     ///
     /// # Errors
-    /// The reason why it cannot.
+    ///
+    /// Returns the reason why it cannot.
     fn check_reinit(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), String>>;
-    /// Starts a reinitialization that only this agent knows of, while some agents are too old for procedure records.
+    /// Starts a reinitialization without a procedure record. Used while some agents are too old for such records.
     fn reinit_unrecorded(&self, epoch: agent_core::ids::Epoch, delete_old_data: bool);
-    /// What a server of the cluster would refuse of these settings, or not let take effect, each in a sentence. An agent without a server
-    /// asks one that has one.
+    /// Returns one message for each setting that a server of the cluster would reject or ignore. An agent without a
+    /// server forwards the request to one that has a server.
     ///
     /// # Errors
-    /// Why nobody can tell.
+    ///
+    /// Fails if no server could check the settings.
     fn refuses(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, String>>;
     /// Probes the servers of another site from every data node that is running. Empty if no node could do so.
     fn probe_site(&self, site: OtherSite) -> BoxFuture<'_, Vec<RemoteServer>>;
 }
 
-/// What the driver knows and the API shows.
+/// The driver's view of the cluster, as the API exposes it.
 pub trait Overview: Send + Sync + 'static {
-    /// The newest reports of all nodes, as this node has them (complete on the Raft leader, forwarded to the others
-    /// with each report they make).
+    /// Returns the latest report of each node known to this node. The Raft leader has all of them, and forwards them to
+    /// another node whenever that node reports.
     fn view(&self) -> ClusterView;
-    /// How old each report of [`Overview::view`] is, measured at the call.
+    /// Returns the current age of the node's report in [`Overview::view`].
     fn report_age(&self, node: NodeId) -> Option<Duration>;
-    /// Every gate of the coordinator's last decision; asked of the Raft leader, wherever it is.
+    /// Fetches the checks of the coordinator's last decision from the Raft leader.
     fn explain(&self) -> BoxFuture<'_, Result<Vec<Reason>, ProposeError>>;
-    /// This node's own last decision: the rule that fired, and what blocks others.
+    /// Returns the reasons of this node's last decision: the rule that fired, and what blocks other rules.
     fn explain_node(&self) -> Vec<Reason>;
 }
 
-/// What the server runs to archive its WAL and to fetch it.
+/// The commands that the server runs to archive and fetch WAL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WalCommands {
     /// `archive_command`.
     pub push: String,
-    /// `restore_command` of a standby that follows a primary: answered at once, and never in a way that ends its server.
+    /// The `restore_command` of a standby that follows a primary. It returns immediately, and never with a status that
+    /// stops the server.
     pub follow: String,
-    /// `restore_command` of a rewind, which fails without the file that it asks for.
+    /// The `restore_command` of a rewind, which fails if the requested file is missing.
     pub exact: String,
-    /// `restore_command` of a restored server, which waits for what it needs and is never ended by it.
+    /// The `restore_command` of a restored server. It waits for the required file, and never stops the server.
     pub recover: String,
 }
 
-/// What the archive asks of the server beside it.
+/// The local server, as the archive accesses it.
 pub trait BackupSource: Send + Sync + 'static {
-    /// What a backup of it is a backup of.
+    /// Returns the properties of the server that a backup records.
     fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, String>>;
     /// A copy of its data directory, as one tar archive with the server's manifest in it.
     fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>>;
-    /// Closes the current WAL segment; only a primary can.
+    /// Closes the current WAL segment. Works only on a primary.
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, String>>;
-    /// Makes a checkpoint, or on a standby a restartpoint.
+    /// Runs a checkpoint, or a restartpoint on a standby.
     fn checkpoint(&self) -> BoxFuture<'_, Result<(), String>>;
-    /// A timeline's history, if it is in the data directory.
+    /// Returns a timeline's history, if its file is in the data directory.
     fn history_of(&self, timeline: TimelineId) -> Option<TimelineHistory>;
-    /// Which database cluster it is, and whether its server is shutting down. Reads the control file only.
+    /// Returns the system identifier, and whether the server is shutting down. Reads only the control file.
     fn identity(&self) -> Option<(SystemId, bool)>;
-    /// One of the server's own programs, to be run as its user when the machine has nothing better to do.
+    /// Returns a command that runs a PostgreSQL binary as the server's user, at low priority.
     fn at_low_priority(&self, program: &str) -> std::process::Command;
     /// The superuser that the agent connects as.
     fn superuser(&self) -> &str {
@@ -178,14 +184,14 @@ pub trait BackupSource: Send + Sync + 'static {
     fn relation_of<'a>(&'a self, _file: &'a str) -> BoxFuture<'a, Option<String>> {
         Box::pin(async { None })
     }
-    /// Bytes of a WAL segment, by the control file.
+    /// Returns the WAL segment size in bytes, from the control file.
     fn segment_bytes(&self) -> Option<u64>;
 }
 
-/// Makes the empty folder that a copy of the tablespace at a location goes into; or says why it cannot have one.
+/// Given a tablespace's original location, creates the empty directory for its copy, or returns why that is impossible.
 pub type PlaceTablespace = Box<dyn Fn(&Path) -> Result<PathBuf, String> + Send + Sync>;
 
-/// Where a backup is restored to.
+/// The destination of a restore.
 pub struct RestorePlace {
     pub into: PathBuf,
     pub place_tablespace: PlaceTablespace,
@@ -193,108 +199,110 @@ pub struct RestorePlace {
     pub previous: Option<(PathBuf, String)>,
 }
 
-/// Backups of the repositories, for a node that has no data.
+/// Restores backups from the repositories to this node.
 pub trait Restores: Send + Sync + 'static {
-    /// The newest complete backup of that database cluster by a server of that major version; `None` if there is none.
+    /// Returns the latest complete backup with this system identifier and major version, if any.
     fn newest(&self, of: SystemId, major: u32) -> BoxFuture<'_, Result<Option<BackupSight>, String>>;
-    /// Writes the files of a backup, or continues an interrupted restore in the same place.
+    /// Writes the files of a backup, or resumes an interrupted restore to the same destination.
     fn restore(&self, of: SystemId, id: String, place: RestorePlace) -> BoxFuture<'_, Result<(), String>>;
-    /// How to get to `target`: why not, if that cannot be.
+    /// Plans a recovery to `target`. Fails with the reason if the target is unreachable.
     fn plan(
         &self,
         of: SystemId,
         major: u32,
         target: RestoreTarget,
     ) -> BoxFuture<'_, Result<PlannedRestore, String>>;
-    /// From now on the server beside is given WAL by this order, and archives nothing; `None`: like any other.
+    /// Serves WAL to the local server according to this plan, and suspends its archiving. `None` restores normal
+    /// operation.
     ///
     /// # Errors
-    /// The order cannot be read.
+    ///
+    /// Fails if the plan cannot be decoded.
     fn recover_by(&self, order: Option<OpenOrder>) -> Result<(), String>;
 }
 
-/// What a restored server may fetch.
+/// The recovery plan in effect, which determines the WAL that a restored server may fetch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenOrder {
-    /// As [`PlannedRestore::order`].
+    /// Same as [`PlannedRestore::order`].
     pub order: String,
-    /// `pg_wal` of the data that were set aside: what was not archived yet lies there.
+    /// The `pg_wal` of the data directory that was set aside. It contains the WAL that was not archived yet.
     pub aside_wal: Option<PathBuf>,
-    /// Of the restore: one higher with each other target.
+    /// The round of the restore, incremented with each new target.
     pub round: u32,
 }
 
-/// A way to a point in time.
+/// A plan for a point-in-time recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlannedRestore {
     pub backup: String,
-    /// Of the backup's files.
+    /// The total size of the backup's files.
     pub bytes: u64,
-    /// What the recovery may fetch, and what it must find: JSON of the repository's.
+    /// The WAL that the recovery may fetch and must find, in the repository crate's JSON format.
     pub order: String,
     /// The server's `recovery_target...` settings.
     pub settings: Vec<(String, String)>,
-    /// For people.
+    /// A description of the plan for the user.
     pub lines: Vec<String>,
 }
 
-/// Why a statement of a rollout gave no answer.
+/// The failure of a rollout's SQL statement.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct SqlError {
-    /// The SQLSTATE; `None` where the connection broke or none could be had.
+    /// The SQLSTATE, or `None` if the connection broke or could not be established.
     pub code: Option<String>,
-    /// What the server said, with its detail and hint.
+    /// The server's error message, with its detail and hint.
     pub message: String,
 }
 
 /// Rows as text, `None` for NULL.
 pub type SqlRows = Vec<Vec<Option<String>>>;
 
-/// A session for schema changes. Dropping it closes the connection; what runs in it may run on for a moment.
+/// A session for schema changes. Dropping it closes the connection, but a running statement may continue briefly.
 pub trait SqlSession: Send + Sync {
-    /// Runs statements, as long as they take; the rows of all of them.
+    /// Runs the statements in `sql` without a timeout, and returns the rows of all of them.
     fn rows<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, Result<SqlRows, SqlError>>;
-    /// The warnings (and below, where the session asks for them) that have come with the answers so far.
+    /// Takes the notices received so far: warnings, and lower severities if the session enables them.
     fn take_notices(&mut self) -> Vec<String>;
 }
 
-/// In whose name a session is opened.
+/// The role as which a session connects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SqlRole {
-    /// The agent's own, which sees everything.
+    /// The agent's own role, which can see everything.
     Agent,
-    /// The one that carries schema changes out.
+    /// The role that executes schema changes.
     Rollout,
 }
 
-/// What schema changes ask of the server beside the agent.
+/// The local server, as schema changes access it.
 pub trait SchemaServer: Send + Sync + 'static {
-    /// A session with a database. `settings` are `name=value`.
+    /// Opens a session on `database`. Each of `settings` has the form `name=value`.
     fn open<'a>(
         &'a self,
         database: &'a str,
         role: SqlRole,
         settings: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Box<dyn SqlSession>, SqlError>>;
-    /// The schema of a database, as `pg_dump --schema-only` writes it.
+    /// Returns the schema of a database, as written by `pg_dump --schema-only`.
     fn dump<'a>(&'a self, database: &'a str) -> BoxFuture<'a, Result<String, String>>;
-    /// An empty server of the same version that nobody else uses, until it is dropped.
+    /// Starts an empty, private server of the same version, which runs until it is dropped.
     fn scratch(&self) -> BoxFuture<'_, Result<Box<dyn ScratchServer>, String>>;
-    /// Such as 150018.
+    /// Returns `server_version_num`, such as 150018.
     fn server_version(&self) -> u32;
-    /// The role that carries schema changes out; `None` where the configuration names none.
+    /// Returns the role that executes schema changes, or `None` if none is configured.
     fn rollout_role(&self) -> Option<&str>;
-    /// WAL files that wait to be archived.
+    /// Returns the number of WAL files waiting to be archived.
     fn archive_queue(&self) -> u64;
-    /// Of the volumes of the data directory and of the WAL, the one with less room: free bytes, and its size. `None` where
-    /// it cannot be told.
+    /// Returns the free and total bytes of the data or WAL volume, whichever has less free space. Returns `None` if
+    /// that is unknown.
     fn room(&self) -> Option<(u64, u64)>;
 }
 
-/// A server to try things on. It ends when it is dropped, and leaves nothing.
+/// A temporary server for trial runs. Dropping it stops the server and removes its files.
 pub trait ScratchServer: Send + Sync {
-    /// A session of its superuser, or of the role that carries schema changes out, which has to be made first.
+    /// Opens a session as the superuser, or as the rollout role, which must have been created first.
     fn open<'a>(
         &'a self,
         role: SqlRole,
@@ -302,14 +310,14 @@ pub trait ScratchServer: Send + Sync {
     ) -> BoxFuture<'a, Result<Box<dyn SqlSession>, SqlError>>;
 }
 
-/// What is copied.
+/// The properties of a server that is being backed up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SourceFacts {
-    /// There are tablespaces outside of the data directory, and one may have been made since the last checkpoint.
+    /// Whether tablespaces exist outside the data directory, and one may have been created since the last checkpoint.
     pub new_tablespaces: bool,
     pub system_id: SystemId,
     pub segment_bytes: u64,
-    /// Such as 150018.
+    /// `server_version_num`, such as 150018.
     pub server_version: u32,
     pub standby: bool,
     /// Whether pages have checksums.
@@ -318,12 +326,12 @@ pub struct SourceFacts {
     pub min_recovery: Lsn,
 }
 
-/// An archive in the making. Dropping it ends whoever makes it.
+/// A base backup in progress. Dropping the stream aborts its producer.
 pub trait ArchiveStream: Send {
-    /// Once all bytes have come: the server's warnings about pages with incorrect checksums.
+    /// Returns the server's warnings about pages with incorrect checksums. Call it after the stream has ended.
     fn checksum_failures(&mut self) -> Vec<String> {
         Vec::new()
     }
-    /// The next bytes; `None` once all of it has come. An error says why it was not all.
+    /// Returns the next chunk, or `None` at the end. An error means that the archive is incomplete.
     fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>>;
 }

@@ -1,9 +1,10 @@
-//! The wall clock, for people: in events, in history, in the names of things set aside. Nothing is decided by it.
+//! The wall clock, for timestamps in events, history and the names of directories that are set aside. Safety never
+//! depends on it.
 
 use agent_core::time::WallTime;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The time of day.
+/// Returns the current time.
 #[must_use]
 #[expect(
     clippy::disallowed_methods,
@@ -13,7 +14,7 @@ pub fn now() -> SystemTime {
     SystemTime::now()
 }
 
-/// The same as the replicated state keeps it.
+/// Returns the current time in the format of the replicated state.
 #[must_use]
 pub fn stamp() -> WallTime {
     let since = now().duration_since(UNIX_EPOCH).unwrap_or_default();

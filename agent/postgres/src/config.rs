@@ -1,4 +1,4 @@
-//! What the operator and the driver want of a server.
+//! The configuration of a server, and the value types of this crate's operations.
 
 use crate::PgError;
 use agent_core::cluster::ServerSettings;
@@ -10,53 +10,55 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 
-/// The longest path of a unix socket that the kernel takes, in bytes.
+/// The kernel's limit on the path of a Unix socket, in bytes.
 const SOCKET_PATH_MAX: usize = 107;
 
-/// What the operator's configuration says of the server.
+/// The operator's configuration of the server.
 #[derive(Clone, Debug)]
 pub struct InstanceConfig {
     /// This node's name.
     pub node_name: String,
     /// The cluster's name; becomes `cluster_name`.
     pub cluster_name: String,
-    /// The server's data directory, absolute. Beside it, under the same name with an ending, the agent puts
-    /// `.log` (the server's logs), `.diverged` (WAL that a rewind left behind) and `.pgctl-new` (a copy in the making).
+    /// The absolute path of the data directory. The agent creates siblings with these suffixes: `.log` (server logs),
+    /// `.diverged` (WAL saved by a rewind) and `.pgctl-new` (an unfinished copy).
     pub data_dir: PathBuf,
-    /// Where `postgres` and its companions are; searched for when absent.
+    /// The directory of the PostgreSQL binaries. If `None`, they are searched for.
     pub bin_dir: Option<PathBuf>,
-    /// Where the server puts its unix socket.
+    /// The directory of the server's Unix socket.
     pub socket_dir: PathBuf,
     /// `listen_addresses`.
     pub listen_addresses: String,
     /// The server's port.
     pub port: u16,
-    /// Who the server runs as, if the agent is root: default `postgres`, else the owner of the data directory.
+    /// The OS user that runs the server if the agent is root. The default is `postgres`, or else the owner of the data
+    /// directory.
     pub os_user: Option<String>,
     /// The operator's server settings, by name.
     pub parameters: BTreeMap<String, String>,
-    /// The operator's lines for `pg_hba.conf`; none means `host all all all scram-sha-256`.
+    /// The operator's `pg_hba.conf` entries. The default is `host all all all scram-sha-256`.
     pub hba: Vec<String>,
     /// The superuser that the agent connects as, over the socket.
     pub superuser: String,
-    /// The role that carries schema changes out; `None`: nobody may.
+    /// The role that executes schema changes. `None` disables them.
     pub rollout_role: Option<String>,
-    /// Where this node has a tablespace that other nodes have elsewhere: absolute paths without a slash at the end.
+    /// Maps tablespace paths on other nodes to paths on this node. All are absolute, without a trailing slash.
     pub tablespace_map: BTreeMap<PathBuf, PathBuf>,
-    /// The folder that a new data directory's `pg_wal` goes to; `None`: where the one before had it.
+    /// The directory under which a new data directory gets its `pg_wal`. `None` reuses the previous data directory's
+    /// location.
     pub wal_dir: Option<PathBuf>,
     /// A file of environment variables for `archive_command` and `restore_command`.
     pub environment_file: Option<PathBuf>,
     /// Further options for `initdb`.
     pub initdb_options: Vec<String>,
-    /// What the server runs to archive WAL and to fetch it; `None` where that is left to the operator.
+    /// The commands with which the server archives and fetches WAL. `None` leaves them to the operator.
     pub wal_commands: Option<WalCommands>,
-    /// The agent's own directory: transcripts of the programs it ran, and marks of jobs that must not be forgotten.
+    /// The agent's state directory, for the output of programs and the markers of unfinished jobs.
     pub state_dir: PathBuf,
 }
 
 impl InstanceConfig {
-    /// Finds what would break a configuration file or a socket before anything is written.
+    /// Rejects values that would break a configuration file or a socket, before anything is written.
     pub(crate) fn check(&self) -> Result<(), PgError> {
         let wrong = |name: &str, why: String| {
             Err(PgError::Setting {
@@ -118,7 +120,7 @@ impl InstanceConfig {
         Ok(())
     }
 
-    /// The data directory's name with `ending`, beside it.
+    /// Returns the data directory's path with `ending` appended.
     pub(crate) fn beside(&self, ending: &str) -> PathBuf {
         let mut name = self.data_dir.file_name().unwrap_or_default().to_owned();
         name.push(ending);
@@ -135,7 +137,7 @@ pub struct Credentials {
     /// Reads files of a source for `pg_rewind`.
     pub rewind_user: String,
     pub rewind_password: Secret,
-    /// What connections to another site say about TLS, by libpq's keywords.
+    /// libpq TLS options for connections to a source cluster.
     pub outside: BTreeMap<String, String>,
 }
 
@@ -148,10 +150,10 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// What the agent-owned include file must say at the moment; everything else in it follows from the configuration.
+/// The variable part of the agent's include file. The rest of that file follows from [`InstanceConfig`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerConf {
-    /// Where to stream from; `None` leaves `primary_conninfo` empty.
+    /// The server to stream from. `None` leaves `primary_conninfo` empty.
     pub upstream: Option<Upstream>,
     /// Further hosts and ports that the WAL receiver tries after `upstream`.
     pub other_upstreams: Vec<(String, u16)>,
@@ -165,22 +167,23 @@ pub struct ServerConf {
     pub slot_budget_bytes: u64,
     /// `restart_after_crash`.
     pub restart_after_crash: bool,
-    /// Only agents are let in.
+    /// Whether connections from anyone but the agents are rejected.
     pub refuse_clients: bool,
-    /// The cluster follows another one and promotes no node without an operator's request.
+    /// Whether this is a standby cluster, which promotes no node without an operator's request.
     pub standby_cluster: bool,
     /// `recovery_min_apply_delay`.
     pub apply_delay_ms: u64,
-    /// What the cluster's settings say; the node's file stands over it.
+    /// The cluster-wide settings. `node.toml` overrides them.
     pub settings: ServerSettings,
-    /// Of a restored server: how far it is recovered, from the archive. Counts at the start only.
+    /// The recovery target of a restored server. Applies only at a server start.
     pub recovery: Option<Recovery>,
-    /// Of a primary that is restarted where it is: it may have less of what standbys must not have less of. Counts at the start only.
+    /// Allows lowering the parameters that must not be lower on a standby, such as `max_connections`. Set for a primary
+    /// that is restarted in place. Applies only at a server start.
     pub lowers_limits: bool,
 }
 
 impl ServerConf {
-    /// Of a server that follows nobody and that nobody waits for.
+    /// Returns the configuration of a server with no upstream and no synchronous standbys.
     pub(crate) fn alone() -> ServerConf {
         ServerConf {
             upstream: None,
@@ -200,56 +203,57 @@ impl ServerConf {
     }
 }
 
-/// Where a restored server stops replaying, until it is promoted.
+/// The target at which a restored server pauses replay until it is promoted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
-    /// `recovery_target...` by name. Given at the start and not in a file, so that the next start is without them.
+    /// The `recovery_target*` settings. They are passed on the command line, so that they do not apply to the next
+    /// start.
     pub settings: Vec<(String, String)>,
 }
 
 /// How to shut a server down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopMode {
-    /// Ends sessions, writes the shutdown checkpoint, streams it to the standbys.
+    /// Terminates sessions, writes a shutdown checkpoint and streams it to the standbys.
     Fast,
-    /// Ends at once; the next start has to recover.
+    /// Exits immediately. The next start needs crash recovery.
     Immediate,
 }
 
-/// A server that was stopped.
+/// The result of stopping a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stopped {
-    /// Of a primary that was shut down cleanly: the end of its shutdown checkpoint's record, which is what a standby
-    /// must have received to have everything. `None` after any other end.
+    /// After a clean shutdown of a primary, the end of its shutdown checkpoint record. A standby that has received this
+    /// much has all WAL. `None` in any other case.
     pub clean_end: Option<Position>,
 }
 
-/// A physical replication slot as the server has it.
+/// The state of a physical replication slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotView {
     pub name: String,
-    /// A walsender uses it.
+    /// Whether a WAL sender is using the slot.
     pub active: bool,
-    /// WAL from here on is kept; `None` for a slot that was never used.
+    /// The oldest retained WAL. `None` for a slot that was never used.
     pub restart_lsn: Option<Lsn>,
-    /// It fell behind its budget and is of no use any more.
+    /// Whether the slot exceeded its budget and was invalidated.
     pub lost: bool,
-    /// It keeps vacuum from removing rows.
+    /// Whether the slot keeps vacuum from removing rows.
     pub holds_rows: bool,
 }
 
-/// What a rewind has done.
+/// The result of a rewind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RewindReport {
-    /// False where the histories had not diverged and nothing had to be done.
+    /// False if the histories had not diverged, so that nothing was changed.
     pub rewound: bool,
-    /// The last point that both histories share, on the timeline of the old one.
+    /// The last position that both histories share, on this server's old timeline.
     pub fork: Position,
-    /// Where the WAL beyond that point was copied to; `None` where there was none.
+    /// Where the WAL after the fork was saved. `None` if there was none.
     pub diverged_wal: Option<PathBuf>,
 }
 
-/// A setting of the operator's that does not take effect.
+/// An operator's setting that the agent overrides.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Overridden {
     pub name: String,

@@ -1,4 +1,4 @@
-//! What can go wrong with a server, said so that an operator knows what to do next.
+//! The crate's error type. Its messages include a hint for the operator where possible.
 
 use agent_core::pg::{Lsn, TimelineId};
 use agent_core::units::Span;
@@ -6,10 +6,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Why something could not be done to or learned from the PostgreSQL instance.
+/// An error from operating on or observing the PostgreSQL instance.
 #[derive(Debug, thiserror::Error)]
 pub enum PgError {
-    /// No usable server programs.
+    /// No usable PostgreSQL binaries were found.
     #[error(
         "could not find PostgreSQL binaries (searched {looked}); install the server package or set \
          \"bin_dir\" to the directory that contains \"postgres\"; versions 13 to 18 are supported"
@@ -18,7 +18,7 @@ pub enum PgError {
     /// The only binaries are too old or too new.
     #[error("PostgreSQL {major} in \"{bin_dir}\" is not supported; pgctl supports versions 13 to 18")]
     UnsupportedVersion { bin_dir: PathBuf, major: u32 },
-    /// The programs and the data directory are of different major versions.
+    /// The binaries and the data directory have different major versions.
     #[error(
         "data directory \"{data_dir}\" was initialized by PostgreSQL {data}, but the binaries in \
          \"{bin_dir}\" are version {programs}; install the server package of version {data} or set \
@@ -30,13 +30,13 @@ pub enum PgError {
         bin_dir: PathBuf,
         programs: u32,
     },
-    /// A setting of ours has an impossible value.
+    /// A setting in pgctl's configuration is invalid.
     #[error("invalid setting \"{name}\": {why}")]
     Setting { name: String, why: String },
-    /// The data directory must not be touched as it is.
+    /// The data directory must not be used in its current state.
     #[error("cannot use data directory \"{path}\": {why}")]
     Unusable { path: PathBuf, why: String },
-    /// The operating system refused a file operation.
+    /// A file operation failed.
     #[error("could not {action} \"{path}\": {source}; {}", advice(.source, .path))]
     File {
         action: &'static str,
@@ -49,10 +49,10 @@ pub enum PgError {
          away to reinitialize the node"
     )]
     ControlFile { path: PathBuf, why: String },
-    /// A process could not be started or signalled.
+    /// A process could not be started or signaled.
     #[error("could not {action}: {source}; check the process limits and the user that the agent runs as")]
     Process { action: String, source: io::Error },
-    /// The server ended while it was being started.
+    /// The server exited during startup.
     #[error("could not start the server: {said}; see the log in {log}")]
     StartFailed { said: String, log: PathBuf },
     /// The operation needs a running server.
@@ -61,23 +61,23 @@ pub enum PgError {
     /// The operation needs a stopped server.
     #[error("could not {doing}: process {pid} is still using this data directory; stop it first")]
     StillRunning { doing: &'static str, pid: i32 },
-    /// No session could be opened. `answered`: it was the server that refused.
+    /// No session could be opened. `answered` means that the server itself rejected the connection.
     #[error("could not connect to the server at {to}: {why}")]
     Connect { to: String, why: String, answered: bool },
-    /// The server takes no sessions yet, or no longer.
+    /// The server is starting up or shutting down.
     #[error("the server at {to} is not accepting connections ({why}); try again when it is ready")]
     NotReady { to: String, why: String },
-    /// The server refused a statement.
+    /// The server rejected a statement.
     #[error("could not {doing}: {why}")]
     Sql { doing: &'static str, why: String },
-    /// There was no answer in time.
+    /// An operation timed out.
     #[error("could not {doing} within {}: {why}", span(.after))]
     Deadline {
         doing: &'static str,
         after: Duration,
         why: String,
     },
-    /// A promotion would lead, or has led, to a timeline that another epoch owns.
+    /// A promotion would create, or has created, a timeline other than the one reserved for it.
     #[error(
         "the promotion would begin timeline {found}, but {reserved} was reserved for it: {why}; \
          do not open this server to clients"
@@ -108,7 +108,7 @@ pub enum PgError {
         advice: &'static str,
         log: PathBuf,
     },
-    /// A role with one of our names exists and has rights that it must not have.
+    /// One of the agents' roles already exists as a superuser.
     #[error(
         "role \"{role}\" is a superuser, and its password would be known to every node; choose another \
          name, or run ALTER ROLE \"{role}\" NOSUPERUSER"
@@ -130,18 +130,18 @@ pub enum PgError {
         needed: String,
         free: String,
     },
-    /// Another job is at work on the data directory.
+    /// Another job is using the data directory.
     #[error("could not {doing}: {job} is in progress on this data directory; wait for it to finish")]
     Busy { doing: &'static str, job: String },
 }
 
 impl PgError {
-    /// Whether a rewind that failed with this fails again, whatever becomes of the network, the source and its roles. Only then is
-    /// the data directory to be given up for a new copy.
+    /// Returns whether a rewind that failed with this error would fail again, regardless of the network, the source and
+    /// its roles. Only then should the node be reinitialized.
     #[must_use]
     pub fn is_in_the_data(&self) -> bool {
         match self {
-            // What the source had to do with was told from it: see `rewind`.
+            // `rewind` has already reported failures of the source as other errors.
             PgError::Program { said, .. } => !said.contains("No space left on device"),
             PgError::Unrelated { .. } | PgError::ControlFile { .. } => true,
             _ => false,

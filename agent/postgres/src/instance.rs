@@ -1,4 +1,4 @@
-//! The handle on one instance, and what it remembers between two operations.
+//! [`Instance`], the handle to one PostgreSQL server, and the state that it keeps between operations.
 
 use crate::configuration::certificates::Certificates;
 use crate::configuration::refused::Refused;
@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
-/// One PostgreSQL instance; cheap to clone, all clones being the same instance.
+/// One PostgreSQL instance. Cheap to clone; all clones share their state.
 #[derive(Clone)]
 pub struct Instance {
     inner: Arc<Inner>,
@@ -42,7 +42,8 @@ struct Inner {
     job: Mutex<Option<&'static str>>,
     trouble: Mutex<Option<String>>,
     histories: Mutex<BTreeMap<TimelineId, TimelineHistory>>,
-    /// The highest number that a timeline had here when the data strayed. A rewind removes its history, and somebody may have followed it.
+    /// The highest local timeline when the data diverged. A rewind removes its history file, but another standby may
+    /// have followed it.
     strayed_on: AtomicU32,
     memory: Memory,
     refused: Refused,
@@ -53,7 +54,7 @@ struct Inner {
     old_server: std::sync::OnceLock<crate::OldServer>,
 }
 
-/// Which configuration the running server was seen to have in force.
+/// The configuration that a running server was confirmed to have in effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Confirmed {
     pub postmaster: i32,
@@ -70,10 +71,12 @@ impl fmt::Debug for Instance {
 }
 
 impl Instance {
-    /// Finds the server's programs and user and checks the settings; touches neither server nor data.
+    /// Finds the binaries and the server's OS user, and validates the configuration. Does not touch the server or its
+    /// data.
     ///
     /// # Errors
-    /// When no programs of a fitting version are there, the user cannot be used, or a setting has an impossible value.
+    ///
+    /// Fails if there are no binaries of a suitable version, if the user is unusable, or if a setting is invalid.
     pub fn open(config: InstanceConfig, credentials: Credentials) -> Result<Instance, PgError> {
         config.check()?;
         let account = Account::resolve(&config)?;
@@ -108,7 +111,7 @@ impl Instance {
         })
     }
 
-    /// Until this agent ends, no grant that it pledges to takes a number up to that one.
+    /// Records a diverged timeline. Until this agent exits, its pledges keep later grants above that number.
     pub(crate) fn remember_strayed(&self, newest: Option<TimelineId>) {
         let number = newest.map_or(0, |timeline| timeline.0);
         self.inner.strayed_on.fetch_max(number, Ordering::Relaxed);
@@ -119,33 +122,33 @@ impl Instance {
         (number > 0).then_some(TimelineId(number))
     }
 
-    /// `server_version_num` of the programs, such as 150018 or 180006.
+    /// Returns the binaries' `server_version_num`, such as 150018 or 180006.
     #[must_use]
     pub fn version_num(&self) -> u32 {
         self.inner.binaries.version_num()
     }
 
-    /// Replaces the passwords; takes effect in files and roles with the next operation that writes them.
+    /// Replaces the passwords. They take effect with the next operation that writes the files or the roles.
     pub fn set_credentials(&self, credentials: Credentials) {
         *lock(&self.inner.credentials) = credentials;
         *lock(&self.inner.confirmed) = None;
     }
 
-    /// Reads the control file; `None` where there is no data directory. Does not need or ask a server.
+    /// Reads the control file without asking the server. Returns `None` if there is no data directory.
     ///
     /// # Errors
-    /// [`PgError::ControlFile`] when it is damaged or of an unknown layout.
+    ///
+    /// Returns [`PgError::ControlFile`] if it is damaged or has an unknown layout.
     pub fn control_file(&self) -> Result<Option<ControlFile>, PgError> {
         Ok(self.control_data()?.map(|control| control.file))
     }
 
-    /// The data directory.
     #[must_use]
     pub fn data_dir(&self) -> &std::path::Path {
         &self.inner.config.data_dir
     }
 
-    /// Who the server runs as: user and group.
+    /// Returns the user ID and group ID of the server's account.
     #[must_use]
     pub fn server_account(&self) -> (u32, u32) {
         (self.inner.account.uid.as_raw(), self.inner.account.gid.as_raw())
@@ -157,19 +160,19 @@ impl Instance {
         &self.inner.config.superuser
     }
 
-    /// A program that will run as the server's user.
+    /// Returns a command that runs `path` as the server's user.
     #[must_use]
     pub fn program_command(&self, path: &std::path::Path) -> std::process::Command {
         self.inner.account.command(path, |_| {})
     }
 
-    /// The postmaster's process id, `None` from the moment it is dead.
+    /// Returns a receiver for the postmaster's process ID, which becomes `None` as soon as it exits.
     #[must_use]
     pub fn postmaster(&self) -> watch::Receiver<Option<i32>> {
         self.inner.process.subscribe()
     }
 
-    /// What ends every process of this instance at once.
+    /// Returns a handle that can kill every process of this instance.
     #[must_use]
     pub fn killer(&self) -> TreeKiller {
         TreeKiller::new(Arc::clone(&self.inner.target))
@@ -278,7 +281,7 @@ impl Instance {
         control_file::read(&self.inner.config.data_dir)
     }
 
-    /// The control file, for operations that make no sense without a data directory.
+    /// Reads the control file, and fails if there is no data directory.
     pub(crate) fn existing_control(&self) -> Result<ControlData, PgError> {
         self.control_data()?.ok_or_else(|| PgError::Unusable {
             path: self.inner.config.data_dir.clone(),
@@ -306,13 +309,14 @@ impl Instance {
         lock(&self.inner.trouble).clone()
     }
 
-    /// Remembers why an operation on the data directory failed, for observations; a success clears it.
+    /// Stores the error of a data directory operation for later observations, or clears it on success. Returns
+    /// `result`.
     pub(crate) fn note<T>(&self, result: Result<T, PgError>) -> Result<T, PgError> {
         *lock(&self.inner.trouble) = result.as_ref().err().map(ToString::to_string);
         result
     }
 
-    /// The history of a timeline, read once: the content of a history file never changes.
+    /// Returns the history of a timeline. It is cached, because a history file never changes.
     pub(crate) fn history(&self, timeline: TimelineId) -> Result<TimelineHistory, PgError> {
         if let Some(known) = lock(&self.inner.histories).get(&timeline) {
             return Ok(known.clone());
@@ -322,12 +326,12 @@ impl Instance {
         Ok(history)
     }
 
-    /// The job that is at work on the data directory.
+    /// Returns the name of the job that is using the data directory.
     pub(crate) fn job(&self) -> Option<&'static str> {
         *lock(&self.inner.job)
     }
 
-    /// Claims the data directory for a job that needs it without a server, until the claim is dropped.
+    /// Claims the data directory for a job, until the claim is dropped. Fails if a server or another job is using it.
     pub(crate) fn claim(&self, doing: &'static str, job: &'static str) -> Result<Claim, PgError> {
         if let Some(pid) = self.process().pid() {
             return Err(PgError::StillRunning { doing, pid });
@@ -353,7 +357,7 @@ impl Instance {
         })
     }
 
-    /// Forgets what was learned of a data directory that another one has replaced.
+    /// Clears the cached state after the data directory was replaced.
     pub(crate) fn data_dir_replaced(&self) {
         lock(&self.inner.histories).clear();
         self.set_confirmed(None);
@@ -362,7 +366,7 @@ impl Instance {
     }
 }
 
-/// While it lives, no other job may touch the data directory.
+/// A job's exclusive claim on the data directory. It is released on drop.
 pub(crate) struct Claim {
     instance: Instance,
 }
@@ -373,7 +377,8 @@ impl Drop for Claim {
     }
 }
 
-/// A panic elsewhere leaves these values whole: each is replaced in one step.
+/// Locks `mutex`, ignoring poisoning. A panic cannot leave these values inconsistent, because each is replaced in one
+/// step.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,8 +1,8 @@
-//! A repository without its marker: it was lost alone, or with all that lay there.
+//! Recovers a repository whose marker object was lost, either alone or with all other content.
 //!
-//! Agents know a repository by its id, so that an empty mount point is not taken for it. One whose content is lost for good is begun
-//! anew with an id of its own, and its marker says in place of which ones: they go on with it, and if the old disk comes back after
-//! all, it is not taken for the new one.
+//! Agents identify a repository by its ID, so that they do not mistake an empty mount point for it. A repository whose
+//! content is permanently lost is reinitialized with a new ID, and its marker lists the IDs that it replaces. Agents
+//! that expect one of those IDs switch to the new repository, and reject the old disk if it reappears.
 
 use crate::cipher::random_name;
 use crate::config::RepositoryConfig;
@@ -13,10 +13,10 @@ use crate::repository::{FORMAT, Marker, read_marker};
 use crate::store::Store;
 use bytes::Bytes;
 
-/// Makes a repository whose marker was lost one again. Gives its id, and whether anything had to be done.
+/// Recreates the lost marker of a repository. Returns the repository ID, and whether a marker was written.
 ///
 /// # Errors
-/// Nothing of a repository lies there, it has another id already, or it cannot be written.
+/// Fails if the store has no repository data, already has a different ID, or cannot be written.
 pub async fn adopt(config: &RepositoryConfig, id: Option<&str>) -> Result<(String, bool), Error> {
     let store = Store::connect(config).await?;
     if let Some(marker) = read_marker(&store).await? {
@@ -41,11 +41,12 @@ pub async fn adopt(config: &RepositoryConfig, id: Option<&str>) -> Result<(Strin
     write(&store, id.map(str::to_owned), Vec::new(), config.encrypts()).await
 }
 
-/// Begins a repository anew whose content is lost for good: whoever knew it by one of the ids `lost` goes on with it. One that was begun
-/// since is taken as it is. Gives its id, and whether anything had to be done.
+/// Reinitializes a repository whose content is permanently lost, so that agents that expect one of the `lost` IDs
+/// accept it. If the store already has a marker, its ID is kept. Returns the repository ID, and whether the marker was
+/// written.
 ///
 /// # Errors
-/// Something of the old one still lies there, or it cannot be written.
+/// Fails if the store has repository data but no marker, or cannot be written.
 pub async fn begin_anew(config: &RepositoryConfig, lost: &[String]) -> Result<(String, bool), Error> {
     begin_anew_in(&Store::connect(config).await?, lost, config.encrypts()).await
 }
@@ -121,7 +122,7 @@ fn refused(store: &Store, why: impl Into<String>) -> Error {
     }
 }
 
-/// Whether something lies there that a program of this house has written.
+/// Returns whether the store contains an object with a valid pgctl header.
 async fn has_an_object(store: &Store) -> Result<bool, Error> {
     for listed in store.list("").await? {
         if let Some((beginning, _)) = store.beginning(&listed.key, HEADER_MAX as u64).await?
@@ -139,7 +140,7 @@ mod tests {
 
     async fn refuses(config: &RepositoryConfig, known: &str) -> String {
         let opened = crate::Repository::open_to_write(config, Some(known)).await;
-        opened.expect_err("it is not the one that was known").to_string()
+        opened.expect_err("the repository ID should not match").to_string()
     }
 
     #[tokio::test]
@@ -158,33 +159,33 @@ mod tests {
         assert!(why.contains("pgctl repo adopt --lost --repository near"), "{why}");
         let why = adopt(&now, Some(&known))
             .await
-            .expect_err("nothing lies there")
+            .expect_err("the repository is empty")
             .to_string();
         assert!(why.contains("--lost"), "{why}");
 
         let (id, written) = begin_anew(&now, std::slice::from_ref(&known))
             .await
-            .expect("begun anew");
+            .expect("reinitializes");
         assert!(written && id != known);
         for knows in [known.as_str(), id.as_str()] {
             let opened = crate::Repository::open_to_write(&now, Some(knows))
                 .await
-                .expect("goes on");
+                .expect("opens");
             assert_eq!(opened.id(), id);
         }
         refuses(&now, "abcdef").await;
-        // The old disk is found: whoever has gone on with the new one does not fall back by itself.
+        // If the old disk reappears, an agent that has switched to the new repository rejects it.
         refuses(&before, &id).await;
         let again = begin_anew(&now, std::slice::from_ref(&known))
             .await
             .expect("asked twice");
         assert_eq!(again, (id.clone(), false));
-        // A node that was away all the time knew yet another one.
+        // A node that was offline throughout expects yet another ID.
         let more = begin_anew(&now, &["abcdef".to_owned()]).await.expect("one more");
         assert_eq!(more, (id, true));
         crate::Repository::open_to_write(&now, Some("abcdef"))
             .await
-            .expect("goes on");
+            .expect("opens");
     }
 
     #[tokio::test]

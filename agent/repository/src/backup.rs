@@ -1,4 +1,5 @@
-//! Writing a base backup: the server's archive, cut into parts, into every repository at once, in bounded memory.
+//! Writes a base backup. The server's tar archive is split into parts, which are uploaded to all repositories
+//! concurrently, in bounded memory.
 
 use crate::blocks::{BlockMap, Interrupted, MANIFEST, Mode, Splitter};
 use crate::catalogue::{Blocks, Catalogue, hash_of};
@@ -20,7 +21,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What is known before the first byte.
+/// The metadata of a backup that is known before its first byte is received.
 #[derive(Debug, Clone)]
 pub struct BackupFacts {
     pub id: String,
@@ -31,16 +32,16 @@ pub struct BackupFacts {
     pub server_version: u32,
     pub segment_bytes: u64,
     pub begun_ms: i64,
-    /// The backup that this one is an increment of.
+    /// The ID of the parent, if this is an incremental backup.
     pub parent: Option<String>,
 }
 
-/// How far it has come.
+/// The progress of a running backup.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
-    /// Of the archive, written durably into every repository.
+    /// Bytes of the archive that are durable in every repository.
     pub bytes: u64,
-    /// As they are stored in the first one.
+    /// Their stored size in the first repository.
     pub stored_bytes: u64,
 }
 
@@ -60,7 +61,7 @@ pub struct Reuse {
     pub scratch: PathBuf,
 }
 
-/// Takes the archive.
+/// Receives the server's tar archive and stores it as a backup.
 pub struct BackupWriter {
     facts: BackupFacts,
     stores: Stores,
@@ -74,10 +75,10 @@ pub struct BackupWriter {
 }
 
 impl BackupWriter {
-    /// Begins a backup that stores the server's archive as it is.
+    /// Begins a backup that stores the server's archive unchanged.
     ///
     /// # Errors
-    /// A data key cannot be written.
+    /// Fails if a data key cannot be written.
     pub async fn begin(repositories: &[Repository], facts: BackupFacts) -> Result<BackupWriter, Error> {
         BackupWriter::reusing(repositories, facts, Reuse::default()).await
     }
@@ -157,12 +158,11 @@ impl BackupWriter {
         self.stores.outage = outage;
     }
 
-    /// Records in the catalog entry that the server has found incorrect page checksums.
+    /// Records in the backup metadata that the server has found incorrect page checksums.
     pub fn mark_damaged(&mut self) {
         self.damaged_pages = true;
     }
 
-    /// How far it has come.
     #[must_use]
     pub fn progress(&self) -> Progress {
         Progress {
@@ -171,10 +171,10 @@ impl BackupWriter {
         }
     }
 
-    /// Takes the next bytes of the archive; waits while too many parts are under way.
+    /// Appends bytes of the archive. Waits while too many uploads are in progress.
     ///
     /// # Errors
-    /// A part could not be written, or the archive is none.
+    /// Fails if a part cannot be written or the input is not a valid tar archive.
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.bytes += bytes.len() as u64;
         for piece in bytes.chunks(WRITE_MAX) {
@@ -219,11 +219,12 @@ impl BackupWriter {
         self.uploads.settle(&self.stores).await
     }
 
-    /// The archive is over: waits until all of it is durable, and writes the entry of the catalogue. Whether the backup is
-    /// complete then depends on its WAL: [`Catalogue::lacks`].
+    /// Waits until the whole archive is durable, then writes the backup metadata. The backup is complete only once its
+    /// WAL is archived too; see [`Catalogue::lacks`].
     ///
     /// # Errors
-    /// A part or the entry could not be written, or the archive was cut off. What was written stays without an entry.
+    /// Fails if a part or the metadata cannot be written, or the archive is truncated. The parts already written
+    /// remain, without metadata.
     pub async fn finish(mut self, ended_ms: i64) -> Result<Catalogue, Error> {
         self.walker.finish().map_err(|why| self.stores.refused(why))?;
         self.flush().await?;
@@ -285,8 +286,9 @@ impl BackupWriter {
         Ok(entry)
     }
 
-    /// Whether somebody has begun to delete this backup, or one that it is an increment of. Who deletes says so before it
-    /// looks for our entry, and takes its word back only when all is gone: one of the two sees the other.
+    /// Returns an error message if retention has begun to delete this backup or its parent. Retention creates its
+    /// marker before it checks for this backup's metadata, and removes the marker only after the deletion. So at least
+    /// one of the two sees the other.
     async fn lost_meanwhile(
         &self,
         repository: &Repository,
@@ -313,7 +315,7 @@ impl BackupWriter {
     }
 }
 
-/// Everything that reads the server's archive.
+/// Passes the server's archive to both the splitter and the manifest collector.
 struct Readers {
     splitter: Splitter,
     manifest: ManifestCatcher,
@@ -343,7 +345,7 @@ impl Visitor for Readers {
     }
 }
 
-/// Keeps the manifest as it goes by, and which tablespaces there are.
+/// Collects the backup manifest and the list of tablespaces from the archive.
 #[derive(Debug, Default)]
 struct ManifestCatcher {
     manifest: Vec<u8>,
@@ -364,7 +366,7 @@ impl Visitor for ManifestCatcher {
     fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), String> {
         if entry.path == MANIFEST {
             if self.manifest.len() + piece.len() > CONTENT_MAX {
-                // It is kept as one object. PostgreSQL writes some 170 bytes for each file.
+                // The manifest is stored as one object. PostgreSQL writes about 170 bytes per file.
                 return Err(format!(
                     "backup manifest exceeds {}: the server has too many files (tables, partitions, indexes)",
                     Size(CONTENT_MAX as u64)
@@ -388,7 +390,7 @@ struct WalRange {
 }
 
 impl ManifestCatcher {
-    /// The WAL that the backup needs, as the server's manifest has it, and the manifest's hash.
+    /// Returns the WAL range that the backup needs according to the manifest, and the manifest's hash.
     fn range(&self) -> Result<(WalRange, String), String> {
         #[derive(Deserialize)]
         struct Manifest {

@@ -1,18 +1,20 @@
-//! Room that is kept in a directory. Retention writes before it deletes, so on a disk that is full it could free nothing.
+//! Reserves disk space in a directory repository. Retention writes markers before it deletes, so without this reserve
+//! it could not free space on a full disk.
 
 use crate::error::Error;
 use crate::repository::Repository;
 use bytes::Bytes;
 
-/// Where it lies; it belongs to no cluster.
+/// The directory of the ballast files. It belongs to no cluster.
 pub(crate) const BALLAST: &str = "ballast";
-/// It is given piece by piece, for others may take what becomes free.
+/// The ballast is released one file at a time, because other writers may take the freed space.
 const PIECES: usize = 8;
-/// Marks have some hundred bytes, and take a block or two each.
+/// Size of one ballast file. A retention marker has a few hundred bytes and occupies one or two disk blocks.
 const BYTES: usize = 128 << 10;
 
 impl Repository {
-    /// Puts it there, if it is not and this is a directory. That there is no room for it is told when the next object is written.
+    /// Creates any missing ballast files if the repository is a directory. Ignores errors: the next object write
+    /// reports a full disk.
     pub(crate) async fn keep_room(&self) {
         if !self.store.is_directory() {
             return;
@@ -21,21 +23,18 @@ impl Repository {
             let key = piece(number);
             if matches!(self.store.beginning(&key, 1).await, Ok(None)) {
                 let mut content = vec![0; BYTES];
-                // What a file system that compresses cannot make smaller.
+                // Use incompressible content, in case the file system compresses files.
                 blake3::Hasher::new()
                     .update(key.as_bytes())
                     .finalize_xof()
                     .fill(&mut content);
-                // Retention does without it, and fails where it cannot.
+                // Retention can run without ballast, and reports an error if it runs out of space.
                 let _ = self.store.create(&key, Bytes::from(content)).await;
             }
         }
     }
 
-    /// Takes a piece of it away. `false` if there was none left.
-    ///
-    /// # Errors
-    /// The store does not answer.
+    /// Deletes one ballast file. Returns `false` if none is left.
     pub(crate) async fn give_room(&self) -> Result<bool, Error> {
         if !self.store.is_directory() {
             return Ok(false);

@@ -1,24 +1,24 @@
-//! Repositories that are not directories: what an operator says of a bucket or a container.
+//! Configuration of repositories in cloud object stores: S3, Google Cloud Storage and Azure Blob Storage.
 
 use agent_core::redact::Secret;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::PathBuf;
 
-/// A bucket of S3, or of what speaks its protocol.
+/// A bucket in Amazon S3 or an S3-compatible store.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct S3 {
     pub bucket: String,
-    /// Put before every key.
+    /// The prefix of every object key.
     #[serde(default)]
     pub prefix: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
-    /// Where it is not Amazon's.
+    /// The endpoint URL, for stores other than Amazon S3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
-    /// Otherwise from the environment (`AWS_ACCESS_KEY_ID`) or the machine's role.
+    /// If unset, credentials come from the environment (`AWS_ACCESS_KEY_ID`) or the instance role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_key_id: Option<String>,
     #[serde(default, skip_serializing)]
@@ -30,16 +30,17 @@ pub struct S3 {
 #[serde(deny_unknown_fields)]
 pub struct Gcs {
     pub bucket: String,
-    /// Put before every key.
+    /// The prefix of every object key.
     #[serde(default)]
     pub prefix: String,
-    /// The service account's key, JSON; otherwise `GOOGLE_APPLICATION_CREDENTIALS`, or the machine's own account.
+    /// The service account's JSON key file. If unset, `GOOGLE_APPLICATION_CREDENTIALS` or the instance's account is
+    /// used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_account_file: Option<PathBuf>,
-    /// Where it is not Google's.
+    /// Overrides Google's endpoint URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
-    /// Sends no credentials: for an emulator.
+    /// Sends no credentials. Intended for emulators.
     #[serde(default)]
     pub anonymous: bool,
 }
@@ -49,21 +50,21 @@ pub struct Gcs {
 #[serde(deny_unknown_fields)]
 pub struct Azure {
     pub container: String,
-    /// Put before every name.
+    /// The prefix of every blob name.
     #[serde(default)]
     pub prefix: String,
     pub account: String,
-    /// A file with the account's key; otherwise `AZURE_STORAGE_ACCOUNT_KEY`, the other variables of Azure's own tools, or
-    /// the machine's identity.
+    /// A file with the account key. If unset, `AZURE_STORAGE_ACCOUNT_KEY`, Azure's other environment variables or the
+    /// managed identity is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_key_file: Option<PathBuf>,
-    /// Where it is not `https://ACCOUNT.blob.core.windows.net`.
+    /// Overrides the default endpoint, `https://ACCOUNT.blob.core.windows.net`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
 }
 
 impl fmt::Debug for S3 {
-    /// Without the secret.
+    /// Omits the secret key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "s3://{}/{}", self.bucket, self.prefix)
     }

@@ -1,4 +1,4 @@
-//! What is known of each base backup.
+//! The metadata of base backups: its format, how to list it, and the WAL and parent backups that a backup needs.
 
 use crate::error::Error;
 use crate::inventory::{Hole, Inventory, Span};
@@ -9,44 +9,44 @@ use agent_core::pg::{Lsn, SystemId, TimelineId};
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 
-/// A base backup's entry. It is written last, so a backup without one was never finished.
+/// The metadata of a base backup. It is written last, so a backup without metadata is unfinished.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Catalogue {
-    /// Such as `20261121T072319Z-n2`.
+    /// For example `20261121T072319Z-n2`.
     pub id: String,
     pub cluster: String,
     pub incarnation: String,
     pub system_id: SystemId,
     /// The node whose server was copied.
     pub node: String,
-    /// Whether it was a standby then.
+    /// Whether that server was a standby.
     pub from_standby: bool,
-    /// Such as 150018.
+    /// The `server_version_num`, for example 150018.
     pub server_version: u32,
     pub segment_bytes: u64,
-    /// The timeline that it was on.
+    /// The timeline on which the backup ended.
     pub timeline: TimelineId,
-    /// A restore needs WAL from here ...
+    /// The start of the WAL that a restore needs.
     pub start: Lsn,
-    /// ... to here at least.
+    /// The LSN up to which a restore must replay at least.
     pub stop: Lsn,
-    /// By the agent's wall clock, ms since 1970.
+    /// Unix time in milliseconds, from the agent's wall clock.
     pub begun_ms: i64,
     pub ended_ms: i64,
-    /// The content: one tar archive, in parts.
+    /// The parts in which the content is stored.
     pub parts: Vec<Part>,
-    /// Bytes of the archive.
+    /// The total size of the parts before compression.
     pub bytes: u64,
-    /// BLAKE3 of the hashes of its parts, in hexadecimal, one after the other.
+    /// BLAKE3 of the parts' concatenated hexadecimal hashes.
     pub hash: String,
-    /// Bytes in the store.
+    /// The stored size, after compression and encryption.
     pub stored_bytes: u64,
-    /// BLAKE3 of the server's own manifest, which is in the archive.
+    /// BLAKE3 of PostgreSQL's backup manifest.
     pub manifest_hash: String,
-    /// The backup that this one is an increment of; a full one has none.
+    /// The parent of an incremental backup. `None` for a full backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
-    /// Those outside of the data directory.
+    /// The tablespaces outside the data directory.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tablespaces: Vec<Tablespace>,
     /// The server found incorrect page checksums. No standby and no incremental backup is based on it.
@@ -78,7 +78,7 @@ pub struct Part {
     pub bytes: u64,
     /// Empty for a number that a resumed backup skips.
     pub hash: String,
-    /// BLAKE3 of its block index.
+    /// BLAKE3 of the part's block index.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub index: Option<String>,
 }
@@ -89,16 +89,17 @@ impl Part {
     }
 }
 
-/// The hash of an archive of these parts.
+/// Returns the hash of a backup that consists of these parts.
 pub(crate) fn hash_of(parts: &[Part]) -> String {
     let all: String = parts.iter().map(|part| part.hash.as_str()).collect();
     crate::envelope::hash(all.as_bytes())
 }
 
-/// Every finished base backup of a line, oldest first.
+/// Lists every finished base backup of an incarnation, oldest first.
 ///
 /// # Errors
-/// The store does not list, or an entry is damaged: who deletes, or builds on what is there, must know all of them.
+/// Fails if the listing fails or any metadata is damaged, because a caller that deletes or builds on backups must see
+/// all of them.
 pub async fn backups(repository: &Repository, line: &Line) -> Result<Vec<Catalogue>, Error> {
     let (found, mut damaged) = readable_backups(repository, line).await?;
     match damaged.pop() {
@@ -107,16 +108,17 @@ pub async fn backups(repository: &Repository, line: &Line) -> Result<Vec<Catalog
     }
 }
 
-/// The same for whoever only reads: one damaged entry must not keep anybody from all the other backups. With what is damaged.
+/// Like [`backups`], but returns damaged metadata as a separate list of errors. Readers use this so that one damaged
+/// object does not hide the other backups.
 ///
 /// # Errors
-/// The store does not list, or a key is missing.
+/// Fails if the listing fails or an encryption key is missing.
 pub async fn readable_backups(
     repository: &Repository,
     line: &Line,
 ) -> Result<(Vec<Catalogue>, Vec<Error>), Error> {
     let (mut found, mut damaged): (Vec<Catalogue>, Vec<Error>) = Default::default();
-    // Listing the objects would list every part.
+    // List directories, because listing objects would include every part.
     let ids = repository.store.folders(&line.backups()).await?;
     let read = |id: String| async move { repository.read_json(&line.backup(&id)).await };
     let mut entries = futures::stream::iter(ids)
@@ -125,7 +127,7 @@ pub async fn readable_backups(
     while let Some(entry) = entries.next().await {
         match entry {
             Ok(entry) => found.push(entry),
-            // It is unfinished, or is being deleted.
+            // The backup is unfinished or is being deleted.
             Err(error) if error.is_missing() => {}
             Err(error @ Error::Damaged { .. }) => damaged.push(error),
             Err(error) => return Err(error),
@@ -135,10 +137,10 @@ pub async fn readable_backups(
     Ok((found, damaged))
 }
 
-/// The server's own list of a backup's files, which an increment of it begins with.
+/// Reads PostgreSQL's manifest of a backup, which an incremental backup based on it needs.
 ///
 /// # Errors
-/// It is not there (an older program kept it in the archive only), or is damaged.
+/// Fails if the manifest is damaged or missing. Older pgctl versions stored it only inside the archive.
 pub async fn manifest_of(repository: &Repository, backup: &Catalogue) -> Result<Vec<u8>, Error> {
     let line = Line::new(&backup.cluster, backup.system_id);
     let key = line.manifest(&backup.id);
@@ -164,7 +166,8 @@ impl Catalogue {
             .map_or(self.bytes, |blocks| blocks.source_bytes)
     }
 
-    /// The key and hash of every object that it needs. Only backups with block indexes need the manifest object.
+    /// Returns the key and hash of every object that the backup needs. Only backups with block indexes need the
+    /// manifest object.
     pub(crate) fn objects(&self, line: &Line) -> Vec<(String, String)> {
         let mut objects = Vec::new();
         for (number, part) in self.parts.iter().enumerate().filter(|(_, part)| part.exists()) {
@@ -182,7 +185,8 @@ impl Catalogue {
         objects
     }
 
-    /// The WAL that this backup needs to be of any use, and that is not there. Empty: it is complete.
+    /// Returns the gaps in the WAL that this backup needs to reach consistency. The backup is complete if there are
+    /// none.
     #[must_use]
     pub fn lacks(&self, inventory: &Inventory) -> Vec<Hole> {
         let spans = self.own_spans(inventory);
@@ -192,8 +196,8 @@ impl Catalogue {
             .collect()
     }
 
-    /// The WAL without which it is of no use: from its beginning to its end. A segment in which its timeline was left, after its
-    /// end, may be there on a later timeline alone, which begins with a copy of it.
+    /// Returns the WAL segments from the backup's start to its end. If a timeline switch follows the end within the
+    /// same segment, that segment may be archived only on the later timeline, which starts with a copy of it.
     #[must_use]
     pub fn own_spans(&self, inventory: &Inventory) -> Vec<Span> {
         let own = self.spans_along(inventory, self.timeline);
@@ -209,7 +213,7 @@ impl Catalogue {
             .unwrap_or(own)
     }
 
-    /// From its beginning to its end, along a timeline that descends from there.
+    /// Returns the segments from the backup's start to its end in the history of `timeline`.
     fn spans_along(&self, inventory: &Inventory, timeline: TimelineId) -> Vec<Span> {
         let last = inventory.number_of(Lsn(self.stop.0.saturating_sub(1)));
         let spans = inventory
@@ -222,7 +226,8 @@ impl Catalogue {
         clipped.filter(|span| span.first <= span.last).collect()
     }
 
-    /// The timeline that its first WAL is on: a standby's backup may begin before the timeline that it ended on.
+    /// Returns the timeline of the backup's first WAL. A backup of a standby can start on an earlier timeline than it
+    /// ends on.
     #[must_use]
     pub fn origin(&self, inventory: &Inventory) -> TimelineId {
         inventory
@@ -232,7 +237,8 @@ impl Catalogue {
             .map_or(self.timeline, |switch| switch.timeline)
     }
 
-    /// Whether a recovery from it can go along `timeline`: it is the backup's own, or was left after the backup's end.
+    /// Returns whether recovery from this backup can follow `timeline`. That must be the backup's timeline, or have
+    /// forked from it after the backup's end.
     #[must_use]
     pub fn reaches(&self, inventory: &Inventory, timeline: TimelineId) -> bool {
         timeline == self.timeline
@@ -245,14 +251,14 @@ impl Catalogue {
     }
 }
 
-/// The backups that a restore of `id` needs, the full one first and `id` last; `None` if one of them is not there.
+/// Returns the backups that a restore of `id` needs, from the full backup to `id`. Returns `None` if any is missing.
 #[must_use]
 pub fn chain<'a>(backups: &'a [Catalogue], id: &str) -> Option<Vec<&'a Catalogue>> {
     let mut found = Vec::new();
     let mut wanted = Some(id);
     while let Some(id) = wanted {
         let entry = backups.iter().find(|entry| entry.id == id)?;
-        // An increment of itself is no backup.
+        // The parent links form a cycle.
         if found.len() > backups.len() {
             return None;
         }
@@ -263,7 +269,7 @@ pub fn chain<'a>(backups: &'a [Catalogue], id: &str) -> Option<Vec<&'a Catalogue
     Some(found)
 }
 
-/// The backups that can be restored now: with all of their own WAL, and so has each one that they are an increment of.
+/// Returns the backups that can be restored now: their required WAL is archived, and all their ancestors exist.
 #[must_use]
 pub fn complete<'a>(backups: &'a [Catalogue], inventory: &Inventory) -> Vec<&'a Catalogue> {
     let whole = |entry: &&Catalogue| entry.lacks(inventory).is_empty() && chain(backups, &entry.id).is_some();
@@ -333,7 +339,7 @@ pub(crate) mod tests {
         assert_eq!(ids("3"), None);
         let mut ring = all.clone();
         ring[0].parent = Some("2".to_owned());
-        assert_eq!(chain(&ring, "1"), None, "a ring has no beginning");
+        assert_eq!(chain(&ring, "1"), None, "a cycle has no full backup");
         let whole = complete(&all, &made_of(&[(1, 1..=1)], &[]));
         assert_eq!(whole.len(), 3);
     }
@@ -348,16 +354,17 @@ pub(crate) mod tests {
             assert!(backup.reaches(&inventory, TimelineId(1)));
         }
         let later = entry("b", 2, 5 * MIB + 10, 6 * MIB, 0);
-        assert!(!later.reaches(&inventory, TimelineId(1)), "the way back is none");
+        assert!(!later.reaches(&inventory, TimelineId(1)), "an earlier timeline is unreachable");
     }
 
     #[test]
     fn what_a_restore_to_before_a_failover_has_left_is_out_of_reach_on_both_timelines() {
-        // It was to follow timeline 2, which begins in segment 9, and ended in segment 6.
+        // A recovery targeted timeline 2, which begins in segment 9, but ended in segment 6.
         let second: &[(u32, u64)] = &[(1, 9 * MIB + 9)];
         let third: &[(u32, u64)] = &[(1, 9 * MIB + 9), (2, 6 * MIB + 9)];
         let inventory = made_of(&[], &[(2, second), (3, third)]);
-        // Timeline, begin and end of a backup; whether timelines 2 and 3 can be reached from it, and the one that it begins on.
+        // Each case has a backup's timeline, start and stop, whether it can reach timelines 2 and 3, and its start
+        // timeline.
         for (timeline, start, stop, reaches, origin) in [
             (1, 4 * MIB, 5 * MIB, [true, true], 1),
             (1, 6 * MIB, 6 * MIB + 9, [true, true], 1),
@@ -382,17 +389,17 @@ pub(crate) mod tests {
     #[test]
     fn the_segment_in_which_its_timeline_was_left_may_be_there_on_the_next_alone() {
         let history: &[(u32, u64)] = &[(1, 5 * MIB + 9)];
-        // Its primary died just after the backup: segment 5 was never finished on timeline 1.
+        // The primary crashed just after the backup, so segment 5 was never completed on timeline 1.
         let inventory = made_of(&[(1, 4..=4), (2, 5..=5)], &[(2, history)]);
         let lacks = |stop| entry("b", 1, 4 * MIB + 40, stop, 0).lacks(&inventory).len();
         assert_eq!(lacks(5 * MIB + 9), 0);
-        assert_eq!(lacks(5 * MIB + 10), 1, "it has more than timeline 2");
+        assert_eq!(lacks(5 * MIB + 10), 1, "the backup ends after the fork");
         assert_eq!(lacks(7 * MIB), 1, "far more");
         let gap = made_of(&[(2, 5..=5)], &[(2, history)]);
         assert_eq!(
             entry("b", 1, 4 * MIB + 40, 5 * MIB + 1, 0).lacks(&gap).len(),
             1,
-            "4 is nowhere"
+            "segment 4 is missing"
         );
     }
 

@@ -1,22 +1,21 @@
-//! Encryption: AES-256-GCM over chunks, with a key of its own for each object.
+//! Encrypts objects with AES-256-GCM in chunks, using a separate key for each object.
 //!
-//! A data key is wrapped by the operator's key and kept in the repository. The key of an object is derived from its data key
-//! and a random salt in the object's header, so a counter makes nonces that are never used twice. Each chunk is bound
-//! to the header, to its place, and to being the last one or not: chunks can be neither exchanged nor left out.
+//! A data key is wrapped with the repository key and stored in the repository. An object's key is derived from its data
+//! key and a random salt in its header, so counter-based nonces are never reused. Each chunk's tag covers the header,
+//! the chunk's position and whether it is the last, so chunks cannot be reordered or omitted.
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
 use std::fmt;
 use std::ops::Range;
 
-/// Bytes of a key.
 pub(crate) const KEY_BYTES: usize = 32;
-/// Plain bytes of one chunk.
+/// The plaintext size of one chunk.
 const CHUNK: usize = 64 << 10;
 const TAG: usize = 16;
 const SALT_BYTES: usize = 32;
 
-/// A key, which is shown to nobody.
+/// An encryption key. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub(crate) [u8; KEY_BYTES]);
 
@@ -27,7 +26,7 @@ impl fmt::Debug for Secret {
 }
 
 impl Secret {
-    /// Reads 64 hexadecimal digits, as `openssl rand -hex 32` writes them; `None` for anything else.
+    /// Parses 64 hexadecimal digits, as printed by `openssl rand -hex 32`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Secret> {
         from_hex(text.trim())?.try_into().ok().map(Secret)
@@ -37,13 +36,13 @@ impl Secret {
         random().map(Secret)
     }
 
-    /// A name for this key that says nothing about it.
+    /// Returns an identifier for this key that reveals nothing about it.
     #[must_use]
     pub fn id(&self) -> String {
         hex(&blake3::derive_key("pgctl repository: name of a key, 1", &self.0)[..8])
     }
 
-    /// `other`, for whoever has this key.
+    /// Encrypts the key `other` with this key, using `name` as associated data.
     pub(crate) fn wrap(&self, other: &Secret, name: &str) -> Option<String> {
         let nonce: [u8; NONCE_LEN] = random()?;
         let mut text = other.0.to_vec();
@@ -80,17 +79,17 @@ impl Secret {
     }
 }
 
-/// A new salt, in hexadecimal.
+/// Generates a random salt, in hexadecimal.
 pub(crate) fn salt() -> Option<String> {
     random::<SALT_BYTES>().map(|salt| hex(&salt))
 }
 
-/// How long `bytes` become by encryption; nothing is one empty chunk.
+/// Returns the encrypted length of `bytes` of plaintext. Empty input becomes one empty chunk.
 pub(crate) fn sealed_length(bytes: usize) -> usize {
     bytes + TAG * bytes.div_ceil(CHUNK).max(1)
 }
 
-/// Encrypts; `header` is bound to it.
+/// Encrypts `plain`, with `header` as associated data.
 pub(crate) fn seal(key: &Secret, salt: &str, header: &[u8], plain: &[u8]) -> Option<Vec<u8>> {
     let key = key.of_object(&from_hex(salt)?)?;
     let chunks = plain.len().div_ceil(CHUNK).max(1);
@@ -108,19 +107,19 @@ pub(crate) fn seal(key: &Secret, salt: &str, header: &[u8], plain: &[u8]) -> Opt
     Some(sealed)
 }
 
-/// Decrypts; `None` if anything is not as it was written.
+/// Decrypts a payload. Returns `None` if authentication fails.
 pub(crate) fn open(key: &Secret, salt: &str, header: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
     let (_, plain) = open_range(key, salt, header, 0, sealed, sealed.len() as u64)?;
     (!sealed.is_empty()).then_some(plain)
 }
 
-/// The chunks that contain `plain`, in a payload of `stored` bytes.
+/// Returns the byte range of the chunks that contain the plaintext range `plain`, in a payload of `stored` bytes.
 pub(crate) fn sealed_range(plain: Range<u64>, stored: u64) -> Range<u64> {
     let (chunk, sealed) = (CHUNK as u64, (CHUNK + TAG) as u64);
     plain.start / chunk * sealed..(plain.end.div_ceil(chunk) * sealed).min(stored)
 }
 
-/// Decrypts the chunks at position `start` of a payload of `stored` bytes. Returns them with their plain position.
+/// Decrypts the chunks at offset `start` of a payload of `stored` bytes. Returns their plaintext offset and content.
 pub(crate) fn open_range(
     key: &Secret,
     salt: &str,
@@ -162,7 +161,7 @@ fn random<const N: usize>() -> Option<[u8; N]> {
     Some(bytes)
 }
 
-/// `length` random bytes in hexadecimal, for names that must not meet.
+/// Returns 8 random bytes in hexadecimal, for names that must not collide.
 pub(crate) fn random_name() -> Option<String> {
     random::<8>().map(|bytes| hex(&bytes))
 }

@@ -1,4 +1,4 @@
-//! Stores that are reached by HTTP.
+//! Builds clients for the HTTP-based object stores: S3, Google Cloud Storage and Azure.
 
 use crate::config::Place;
 use object_store::ObjectStore;
@@ -10,7 +10,7 @@ use object_store::prefix::PrefixStore;
 #[cfg(feature = "cloud")]
 use object_store::{ClientOptions, RetryConfig};
 
-/// What speaks to a store that is not a directory, and takes `within` for a request at most. Nothing is sent yet.
+/// Builds a client for a cloud store, with `within` as the request timeout. Sends no request.
 pub(crate) fn connect(place: Place<'_>, within: Duration) -> Result<Arc<dyn ObjectStore>, String> {
     match place {
         Place::Directory(path) => Err(format!("{} is a directory", path.display())),
@@ -33,7 +33,7 @@ pub(crate) fn connect(place: Place<'_>, within: Duration) -> Result<Arc<dyn Obje
 fn amazon(s3: &crate::bucket::S3, within: Duration) -> Result<Arc<dyn ObjectStore>, String> {
     let mut builder = object_store::aws::AmazonS3Builder::from_env()
         .with_bucket_name(&s3.bucket)
-        // Where objects are locked against deletion, S3 takes none without a checksum. The signature needs this one anyway.
+        // With Object Lock, S3 rejects uploads without a checksum. The request signature needs SHA-256 anyway.
         .with_checksum_algorithm(object_store::aws::Checksum::SHA256)
         .with_client_options(options(s3.endpoint.as_deref(), within))
         .with_retry(retry());
@@ -65,7 +65,8 @@ fn google(gcs: &crate::bucket::Gcs, within: Duration) -> Result<Arc<dyn ObjectSt
         builder = builder.with_service_account_path(file.display().to_string());
     }
     if gcs.anonymous {
-        // Even so it would look for credentials and, on a machine that is not Google's, wait for them.
+        // Without a token, the client would still search for credentials, and wait for them on a machine outside Google
+        // Cloud.
         builder = builder.with_bearer_token("").with_skip_signature(true);
     }
     let store = builder.build().map_err(|error| error.to_string())?;
@@ -106,7 +107,7 @@ fn below<S: ObjectStore>(store: S, prefix: &str) -> Arc<dyn ObjectStore> {
 
 #[cfg(feature = "cloud")]
 fn options(endpoint: Option<&str>, within: Duration) -> ClientOptions {
-    // The HTTP client has no TLS of its own choice; that somebody else has chosen one already is as good.
+    // The HTTP client does not choose a TLS provider. The call fails only if one is already installed, which is fine.
     let _ = rustls::crypto::ring::default_provider().install_default();
     ClientOptions::new()
         .with_connect_timeout(Duration::from_secs(3))

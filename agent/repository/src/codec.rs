@@ -1,4 +1,4 @@
-//! Compression.
+//! Compresses and decompresses object content with Zstandard or LZ4.
 
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
@@ -6,12 +6,13 @@ use std::io::{Read, Write};
 use zstd::bulk::{Compressor, Decompressor};
 use zstd::zstd_safe::CParameter;
 
-/// How far back quick levels look, as a power of two of bytes. What repeats in WAL and pages repeats soon: the default of 2 MiB costs
-/// a seventh more time for WAL of pgbench, and finds no more. It finds more in texts that repeat far apart: docs/benchmarks.md.
+/// The log2 of the window size for fast compression levels. Repetitions in WAL and data pages are close together: for
+/// pgbench WAL, the default of 2 MiB takes a seventh longer and compresses no better. It does help for text with
+/// distant repetitions; see `docs/benchmarks.md`.
 const QUICK_WINDOW_LOG: u32 = 19;
 const QUICK_UP_TO: i32 = 3;
-/// The level whose tables are made smaller, and how large they are, as a power of two of entries. In so short a window the
-/// default of 2^17 finds no more in WAL of pgbench, and does not fit beside the data into a core's cache.
+/// The level whose match tables are reduced to 2^`DEFAULT_TABLE_LOG` entries. With the short window, the default of
+/// 2^17 compresses pgbench WAL no better, and does not fit into a core's cache together with the data.
 const DEFAULT_LEVEL: i32 = 3;
 const DEFAULT_TABLE_LOG: u32 = 15;
 
@@ -23,26 +24,26 @@ thread_local! {
     static COMPRESSOR: RefCell<Option<(i32, Compressor<'static>)>> = const { RefCell::new(None) };
 }
 
-/// How content is compressed.
+/// A compression method.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Codec {
-    /// Not at all.
+    /// No compression.
     None,
-    /// Zstandard: small.
+    /// Zstandard, which compresses best.
     #[default]
     Zstd,
-    /// LZ4 in its frame format: fast.
+    /// The LZ4 frame format, which is fastest.
     Lz4,
 }
 
 impl Codec {
-    /// The compressed form. `level` is for Zstandard, 1 to 19.
+    /// Compresses `content`. `level` (1 to 19) applies only to Zstandard.
     pub(crate) fn compress(self, content: &[u8], level: i32) -> std::io::Result<Vec<u8>> {
         match self {
             Codec::None => Ok(content.to_vec()),
             Codec::Zstd => COMPRESSOR.with_borrow_mut(|kept| {
-                // To make one takes as long as to compress a megabyte.
+                // Reuse the compressor: creating one takes as long as compressing a megabyte.
                 let compressor = match kept {
                     Some((of, compressor)) if *of == level => compressor,
                     other => {
@@ -81,7 +82,7 @@ impl Codec {
         Ok((payload, lengths))
     }
 
-    /// Appends the content of one frame, which has exactly `bytes`.
+    /// Decompresses one frame, which must yield exactly `bytes`, and appends the result.
     pub(crate) fn append_frame(self, frame: &[u8], bytes: usize, into: &mut Vec<u8>) -> std::io::Result<()> {
         if self != Codec::Zstd {
             into.extend(self.decompress(frame, bytes)?);
@@ -101,14 +102,14 @@ impl Codec {
         }
     }
 
-    /// The content, which has exactly `bytes`; anything else is an error.
+    /// Decompresses `payload`. Fails unless the result has exactly `bytes`.
     pub(crate) fn decompress(self, payload: &[u8], bytes: usize) -> std::io::Result<Vec<u8>> {
         let content = match self {
             Codec::None => payload.to_vec(),
             Codec::Zstd => zstd::bulk::decompress(payload, bytes)?,
             Codec::Lz4 => {
                 let mut content = Vec::with_capacity(bytes);
-                // One more than there may be, so that a longer content is seen and a huge one is not read.
+                // Read one extra byte, to detect oversized content without reading all of it.
                 let most = bytes as u64 + 1;
                 lz4_flex::frame::FrameDecoder::new(payload)
                     .take(most)

@@ -1,4 +1,4 @@
-//! What an operator says of a repository: an entry of `[[repository]]`.
+//! The configuration of a repository: one `[[repository]]` entry.
 
 use crate::bucket::{Azure, Gcs, S3};
 use crate::codec::Codec;
@@ -6,39 +6,39 @@ use crate::retention::Policy;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
-/// One repository.
+/// The configuration of one repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RepositoryConfig {
-    /// 1 to 40 of `a-z 0-9 _ -`, unique.
+    /// A unique name of 1 to 40 characters from `a-z 0-9 _ -`.
     pub name: String,
-    /// A directory. It must exist: an empty mount point is not taken for a repository.
+    /// A directory, which must already exist. An empty mount point is not mistaken for a repository.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<PathBuf>,
-    /// A bucket of S3.
+    /// An S3 bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub s3: Option<S3>,
-    /// A bucket of Google Cloud Storage.
+    /// A Google Cloud Storage bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gcs: Option<Gcs>,
-    /// A container of Azure Blob Storage.
+    /// An Azure Blob Storage container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub azure: Option<Azure>,
     #[serde(default)]
     pub compression: Codec,
-    /// Of Zstandard, 1 to 19.
+    /// The Zstandard level, from 1 to 19.
     #[serde(default = "level")]
     pub compression_level: i32,
-    /// A file with the key, 64 hexadecimal digits.
+    /// A file that contains the repository key as 64 hexadecimal digits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_file: Option<PathBuf>,
-    /// A variable of the environment with the key.
+    /// An environment variable that contains the repository key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_variable: Option<String>,
-    /// A program and its arguments that print the key.
+    /// A command, with its arguments, that prints the repository key.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub key_command: Vec<String>,
-    /// What `pgctl backup expire` keeps; without it nothing is ever deleted.
+    /// The policy for `pgctl backup expire`. Without one, nothing is deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention: Option<Policy>,
     /// Not a configuration key. In a directory, new files get the owner and mode of the existing ones. `pgctl` sets this
@@ -47,7 +47,7 @@ pub struct RepositoryConfig {
     pub inherit_permissions: bool,
 }
 
-/// Where a repository is.
+/// The storage location of a repository.
 #[derive(Debug, Clone, Copy)]
 pub enum Place<'a> {
     Directory(&'a PathBuf),
@@ -61,7 +61,7 @@ fn level() -> i32 {
 }
 
 impl RepositoryConfig {
-    /// A directory, with defaults for the rest.
+    /// Returns the configuration of a directory repository with default settings.
     #[must_use]
     pub fn directory(name: &str, path: impl Into<PathBuf>) -> RepositoryConfig {
         RepositoryConfig {
@@ -80,10 +80,10 @@ impl RepositoryConfig {
         }
     }
 
-    /// Where it is.
+    /// Returns the storage location.
     ///
     /// # Errors
-    /// None, or more than one, of `path`, `s3`, `gcs` and `azure` are given.
+    /// Fails unless exactly one of `path`, `s3`, `gcs` and `azure` is set.
     pub fn place(&self) -> Result<Place<'_>, String> {
         let given = [
             self.path.as_ref().map(Place::Directory),
@@ -97,10 +97,10 @@ impl RepositoryConfig {
         }
     }
 
-    /// What is wrong with it, if anything is.
+    /// Validates the configuration.
     ///
     /// # Errors
-    /// The first thing that is wrong, with what is allowed.
+    /// Describes the first invalid setting and its allowed values.
     pub fn check(&self) -> Result<(), String> {
         let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_' || c == '-';
         if !(1..=40).contains(&self.name.len()) || !self.name.chars().all(plain) {
@@ -139,7 +139,7 @@ impl RepositoryConfig {
         Ok(())
     }
 
-    /// Whether what is written is encrypted.
+    /// Returns whether new objects are encrypted.
     #[must_use]
     pub fn encrypts(&self) -> bool {
         self.key_file.is_some() || self.key_variable.is_some() || !self.key_command.is_empty()

@@ -1,13 +1,16 @@
-//! Filling a repository from another one: what it lacks of a line is read there, verified, and written here under its own keys.
+//! Copies an incarnation between repositories. Each object that the destination lacks is read, verified, and written
+//! under the destination's own encryption keys.
 //!
-//! | order | why |
-//! |---|---|
-//! | histories and notes of what is gone | a hole is told from what was deleted on purpose |
-//! | WAL since the newest full backup, that backup, its increments; then the ones before, likewise | the newest can be restored first |
-//! | content, pins, and the entry of the catalogue last | half a backup is none, and retention finds no backup without its pin |
+//! Objects are copied in this order:
+//! * History files and the records of expired and discarded WAL, so that gaps can be distinguished from intentional
+//!   deletions.
+//! * For each full backup, newest first: the WAL since its start, the backup, then its incremental backups. The newest
+//!   backup thus becomes restorable first.
+//! * Within a backup: the content, the pins, then the metadata. A partial copy thus never counts as a backup, and
+//!   retention never sees a backup without its pins.
 //!
-//! It may be broken off and repeated: what is there is not read again. What each repository has of its own stays where it is: data
-//! keys, marks of retention, quarantine, and who archives there.
+//! An interrupted copy can be repeated, and skips the objects already copied. Data keys, retention markers, quarantined
+//! objects and ownership records are specific to each repository and are not copied.
 
 use crate::catalogue::{Catalogue, readable_backups};
 use crate::dump::Dump;
@@ -22,33 +25,33 @@ use futures::StreamExt;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Objects that are under way at once: each is held in memory.
+/// The number of objects copied concurrently. Each is held in memory.
 const AT_ONCE: usize = 4;
 
-/// What came of it.
+/// The result of a copy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Copied {
-    /// Those that were there already, as parts of what was not finished, are among them.
+    /// The number of objects copied. Includes parts of unfinished copies that already existed.
     pub objects: u64,
-    /// As they are stored in the source.
+    /// Their stored size in the source repository.
     pub stored_bytes: u64,
     pub backups: Vec<String>,
     pub dumps: Vec<String>,
     pub left_out: Vec<LeftOut>,
 }
 
-/// What the source does not have whole.
+/// An object that was not copied because it is missing or damaged in the source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LeftOut {
     pub key: String,
     pub why: String,
 }
 
-/// Copies what `to` lacks of a line. `progress` is told how many bytes are done, as they are stored in `from`, and how many there
-/// are to do.
+/// Copies the objects of an incarnation that `to` lacks. Calls `progress` with the bytes done and the total, as stored
+/// in `from`.
 ///
 /// # Errors
-/// One of the two does not answer, or does not take it: repeat it, and it goes on where it was.
+/// Fails if either repository is unavailable or a write is rejected. Calling it again resumes the copy.
 pub async fn copy(
     from: &Repository,
     to: &Repository,
@@ -106,7 +109,7 @@ pub async fn copy(
     Ok(copying.copied)
 }
 
-/// That the key is missing or wrong is told before everything is read in vain.
+/// Fails early if the source's repository key is missing or wrong.
 async fn has_the_key(from: &Repository, line: &Line, source: &[Listed]) -> Result<(), Error> {
     let folder = format!("{}/", line.keys());
     let key = source
@@ -144,10 +147,10 @@ async fn dumps_to_copy(
     Ok(dumps)
 }
 
-/// One after the other.
+/// One step of a copy. Steps run sequentially.
 #[derive(Debug)]
 enum Step<'a> {
-    /// Each by itself.
+    /// Objects that are independent of each other.
     Objects(Vec<&'a Listed>),
     Backup(&'a Catalogue),
     Dump(&'a Dump),
@@ -209,13 +212,14 @@ fn in_order<'a>(
     steps
 }
 
-/// Where a segment is, whatever its timeline.
+/// Returns a segment's name without its timeline, which sorts by WAL position.
 fn place(key: &str) -> &str {
     let name = key.rsplit('/').next().unwrap_or_default();
     name.get(8..).unwrap_or_default()
 }
 
-/// Each full backup with its increments, oldest first, for they begin with the ones before.
+/// Groups each full backup with its incremental backups, newest chain first. Within a chain, the oldest backup comes
+/// first, because each depends on its predecessors.
 fn newest_first(backups: &[Catalogue]) -> Vec<Vec<&Catalogue>> {
     let mut chains: BTreeMap<(i64, &str), Vec<&Catalogue>> = BTreeMap::new();
     for entry in backups {
@@ -233,9 +237,9 @@ fn newest_first(backups: &[Catalogue]) -> Vec<Vec<&Catalogue>> {
     chains.into_values().rev().collect()
 }
 
-/// Whether an error says something of one object, and nothing of the others.
+/// Returns whether an error affects only one object, so that the copy can continue.
 fn is_about_one(error: &Error) -> bool {
-    // Of one that is missing retention was quicker.
+    // A missing object was deleted by retention after the listing.
     matches!(
         error,
         Error::Damaged { .. } | Error::Key { .. } | Error::Missing { .. }
@@ -255,12 +259,12 @@ impl Copied {
 struct Way<'a> {
     from: &'a Repository,
     to: &'a Repository,
-    /// What the target had at the beginning.
+    /// The keys that the destination had when the copy began.
     there: &'a BTreeSet<String>,
 }
 
 impl Way<'_> {
-    /// Copies one object, which must have the content `expected` where that is known, and looks whether it has arrived.
+    /// Copies one object and verifies that it was stored. If `expected` is given, the content must have that hash.
     async fn bring(self, writer: &Repository, key: &str, expected: Option<&str>) -> Result<(), Error> {
         let is_there = self.there.contains(key);
         if is_there
@@ -277,13 +281,13 @@ impl Way<'_> {
             return Err(self.from.damaged(key, "hash does not match the backup metadata"));
         }
         let writer = match header.kind {
-            // They are readable everywhere.
+            // Markers and pins are never encrypted.
             Kind::Mark | Kind::Pin => self.to,
             _ => writer,
         };
         let (kind, name, hash) = (header.kind, header.name, header.hash);
         if is_there {
-            // Of a backup that has no entry here nobody has read anything.
+            // Overwriting is safe: the backup has no metadata in the destination, so no reader has used this object.
             writer
                 .put_in_place(key, kind, &name, header.about, content)
                 .await?;
@@ -311,9 +315,8 @@ impl Way<'_> {
 struct Copying<'a, P> {
     way: Way<'a>,
     line: &'a Line,
-    /// Of all that the source has.
+    /// The stored size of every object in the source.
     sizes: BTreeMap<&'a str, u64>,
-    /// Bytes that there are to copy.
     all: u64,
     progress: P,
     copied: Copied,
@@ -374,7 +377,7 @@ impl<P: FnMut(u64, u64)> Copying<'_, P> {
         }
         let writer = way.to.encrypting(line, id).await?;
         let mut content = entry.objects(line);
-        // An older program kept it in the archive only.
+        // Older pgctl versions stored the manifest only inside the archive.
         if entry.blocks.is_none() && self.sizes.contains_key(line.manifest(id).as_str()) {
             content.push((line.manifest(id), entry.manifest_hash.clone()));
         }
@@ -390,7 +393,7 @@ impl<P: FnMut(u64, u64)> Copying<'_, P> {
             .collect();
         for pin in pins {
             match way.bring(&writer, &pin, None).await {
-                // It was taken off.
+                // The pin was removed meanwhile.
                 Err(error) if error.is_missing() => {}
                 brought => brought?,
             }
@@ -418,7 +421,8 @@ impl<P: FnMut(u64, u64)> Copying<'_, P> {
         Ok(())
     }
 
-    /// Copies the content of a backup or a dump, with its hashes; false if the source does not have all of it.
+    /// Copies the content objects of a backup or dump, given as keys with hashes. Returns `false` if the source lacks
+    /// an intact copy of any of them.
     async fn content(
         &mut self,
         writer: &Repository,

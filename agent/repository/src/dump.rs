@@ -1,4 +1,4 @@
-//! Logical dumps: what `pg_dump` and `pg_dumpall` write, cut into parts, beside the base backups.
+//! Stores logical dumps, the output of `pg_dump` and `pg_dumpall`, split into parts.
 
 use crate::catalogue::Part;
 use crate::envelope::{Kind, hash};
@@ -10,50 +10,51 @@ use crate::store::WRITE_MAX;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Bytes of one part before compression.
+/// The size of one part before compression.
 const PART: usize = 16 << 20;
 
-/// How a dump's content is to be read.
+/// The format of a dump's content.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Format {
-    /// pg_dump's custom format; of the globals, SQL.
+    /// The custom format of `pg_dump`, or plain SQL for global objects.
     #[default]
     Custom,
     /// A tar archive of pg_dump's directory format.
     Directory,
 }
 
-/// A dump's entry. It is written last, so a dump without one was never finished.
+/// The metadata of a dump. It is written last, so a dump without metadata is unfinished.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dump {
-    /// Such as `20261121T072319Z-3f2a-shop`.
+    /// For example `20261121T072319Z-3f2a-shop`.
     pub id: String,
     pub cluster: String,
     pub incarnation: String,
     pub node: String,
-    /// Empty for the globals: roles, their settings, tablespaces.
+    /// Empty for a dump of global objects: roles, their settings and tablespaces.
     pub database: String,
     #[serde(default)]
     pub format: Format,
-    /// Such as 150018.
+    /// The `server_version_num`, for example 150018.
     pub server_version: u32,
-    /// By the agent's wall clock, ms since 1970.
+    /// Unix time in milliseconds, from the agent's wall clock.
     pub begun_ms: i64,
     pub ended_ms: i64,
-    /// When it may go, ms since 1970. Without it one that was made by hand stays, and a scheduled one goes by the schedule.
+    /// When the dump may be deleted, in Unix milliseconds. If unset, a manual dump is kept forever, and a scheduled
+    /// dump is kept as its schedule specifies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_until_ms: Option<i64>,
     pub parts: Vec<Part>,
     pub bytes: u64,
-    /// BLAKE3 of all of it.
+    /// BLAKE3 of the whole content.
     pub hash: String,
-    /// Bytes in the store.
+    /// The stored size, after compression and encryption.
     pub stored_bytes: u64,
 }
 
 impl Dump {
-    /// One of which nothing is known but its name and where it belongs.
+    /// Returns metadata with only the ID, cluster and incarnation set.
     #[must_use]
     pub fn begun(id: &str, line: &Line) -> Dump {
         Dump {
@@ -75,7 +76,7 @@ impl Dump {
     }
 }
 
-/// Takes what the program writes.
+/// Receives the output of `pg_dump` or `pg_dumpall` and stores it in every repository.
 pub struct DumpWriter {
     repositories: Vec<Repository>,
     line: Line,
@@ -85,10 +86,10 @@ pub struct DumpWriter {
 }
 
 impl DumpWriter {
-    /// Begins a dump. `of` has the names and numbers that are known before the first byte.
+    /// Begins a dump. `of` holds the fields that are known before the first byte.
     ///
     /// # Errors
-    /// A data key cannot be written.
+    /// Fails if a data key cannot be written.
     pub async fn begin(repositories: &[Repository], line: &Line, of: Dump) -> Result<DumpWriter, Error> {
         let mut encrypting = Vec::new();
         for repository in repositories {
@@ -103,10 +104,7 @@ impl DumpWriter {
         })
     }
 
-    /// Takes the next bytes.
-    ///
-    /// # Errors
-    /// A part could not be written.
+    /// Appends bytes to the dump, and uploads each part as it fills.
     pub async fn write(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
         self.hasher.update(bytes);
         self.dump.bytes += bytes.len() as u64;
@@ -121,10 +119,10 @@ impl DumpWriter {
         Ok(())
     }
 
-    /// The dump is over: writes its entry into every repository.
+    /// Uploads the last part, then writes the dump's metadata to every repository.
     ///
     /// # Errors
-    /// A part or the entry could not be written. What was written stays without an entry.
+    /// Fails if a part or the metadata cannot be written. The parts already written remain, without metadata.
     pub async fn finish(mut self, ended_ms: i64) -> Result<Dump, Error> {
         if !self.buffer.is_empty() {
             self.send().await?;
@@ -182,10 +180,10 @@ impl AsRef<[u8]> for Whole {
     }
 }
 
-/// Every finished dump of a line, oldest first.
+/// Lists every finished dump of an incarnation, oldest first.
 ///
 /// # Errors
-/// The store does not list, or an entry is damaged.
+/// Fails if the listing fails or any metadata is damaged.
 pub async fn dumps(repository: &Repository, line: &Line) -> Result<Vec<Dump>, Error> {
     let mut found = Vec::new();
     for listed in repository.list(&line.dumps()).await? {
@@ -200,11 +198,11 @@ pub async fn dumps(repository: &Repository, line: &Line) -> Result<Vec<Dump>, Er
     Ok(found)
 }
 
-/// Deletes the dumps of a line but those of the newest `keep` runs, of all whose ids begin with `prefix`; and what a run of
-/// such an id left behind that nobody has written to since `abandoned_ms`. Gives how many were deleted.
+/// Deletes the dumps whose IDs begin with `prefix`, except those of the newest `keep` runs. Also deletes such dumps if
+/// they are unfinished and were last written before `abandoned_ms`. Returns the number deleted.
 ///
 /// # Errors
-/// The store does not list or delete. The next run goes on.
+/// Fails if listing or deleting fails. The next call resumes.
 pub async fn forget_dumps(
     repository: &Repository,
     line: &Line,
@@ -212,7 +210,7 @@ pub async fn forget_dumps(
     keep: usize,
     abandoned_ms: i64,
 ) -> Result<u64, Error> {
-    // One run begins all its ids with the same words: the prefix, when it was due, which attempt.
+    // The IDs of one run share three components: the prefix, the due time and the attempt number.
     let run = |id: &str| id.splitn(4, '-').take(3).collect::<Vec<_>>().join("-");
     let finished = dumps(repository, line).await?;
     let mut kept: Vec<String> = Vec::new();
@@ -241,7 +239,8 @@ pub async fn forget_dumps(
             false => at < abandoned_ms,
         };
         if goes {
-            // The entry first: half a dump is none. Then its key, for its parts are how it is found again.
+            // Delete the metadata first, so that a partly deleted dump is never listed. Delete the data key before the
+            // parts, because a retry finds the dump by its parts.
             repository.delete(&line.dump(&id)).await?;
             for key in keys.iter().filter(|listed| is_key_of(&listed.key, &id)) {
                 repository.delete(&key.key).await?;
@@ -257,11 +256,11 @@ pub async fn forget_dumps(
     Ok(gone.len() as u64)
 }
 
-/// Gives the content of a dump to `take`, in pieces of a size that files take well, each part verified before any of it is
-/// given.
+/// Passes the content of a dump to `take`, in chunks suitable for file writes. Each part is verified before any of it
+/// is passed on.
 ///
 /// # Errors
-/// A part is missing or damaged, or `take` fails.
+/// Fails if a part is missing or damaged, or if `take` fails.
 pub async fn read_dump(
     repository: &Repository,
     dump: &Dump,
@@ -345,12 +344,12 @@ mod tests {
             .expect("deletes");
         assert_eq!(gone, 2);
         let keys = repository.list(&line.keys()).await.expect("lists");
-        assert_eq!(keys.len(), 2, "the key of what is gone goes with it: {keys:?}");
+        assert_eq!(keys.len(), 2, "a deleted dump's data key must be deleted too: {keys:?}");
         assert_eq!(left().await, ["by-hand", "dump-2-1-shop-0", "dump-3-2-a-b-0"]);
         let gone = forget_dumps(&repository, &line, "dump-", 1, i64::MAX)
             .await
             .expect("deletes");
-        assert_eq!(gone, 2, "an older one, and what was broken off");
+        assert_eq!(gone, 2, "an older dump and an unfinished one");
         assert_eq!(left().await, ["by-hand", "dump-3-2-a-b-0"]);
         let below = repository.list(&line.dumps()).await.expect("lists");
         assert_eq!(below.len(), 4, "{below:?}");

@@ -1,4 +1,4 @@
-//! A dump in pg_dump's directory format, which several connections write and several read: kept as one tar archive.
+//! Stores a dump in `pg_dump`'s directory format, which supports parallel dump and restore, as one tar archive.
 
 use crate::dump::{Dump, DumpWriter, read_dump};
 use crate::error::Error;
@@ -9,14 +9,14 @@ use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// Bytes that are read at once.
+/// The size of the read buffer.
 const PIECE: usize = 256 << 10;
 const BLOCK: u64 = 512;
 
-/// Writes the files of `folder` into a dump; `tell` is given the bytes so far.
+/// Writes the files in `folder` to a dump. Calls `tell` with the number of bytes written so far.
 ///
 /// # Errors
-/// A file cannot be read or is none that pg_dump makes, or a part cannot be written.
+/// Fails if a file cannot be read or is not one that `pg_dump` creates, or if a part cannot be written.
 pub async fn write_folder(
     folder: &Path,
     writer: &mut DumpWriter,
@@ -62,10 +62,10 @@ pub async fn write_folder(
     writer.write(&[0; 2 * BLOCK as usize]).await
 }
 
-/// Puts the files of such a dump into the empty folder `into`, each part verified before any of it is used.
+/// Extracts a directory-format dump into the empty directory `into`. Each part is verified before it is used.
 ///
 /// # Errors
-/// A part is missing or damaged, the archive is none, or a file cannot be written.
+/// Fails if a part is missing or damaged, the content is not a valid tar archive, or a file cannot be written.
 pub async fn read_folder(repository: &Repository, dump: &Dump, into: &Path) -> Result<(), Error> {
     let (mut walker, mut files) = (Walker::default(), Files::new(into));
     read_dump(repository, dump, |bytes| {
@@ -122,7 +122,7 @@ impl Visitor for Files {
     }
 }
 
-/// What precedes a file in an archive.
+/// Builds the tar header of a regular file.
 fn header(name: &str, bytes: u64) -> [u8; BLOCK as usize] {
     let mut header = [0; BLOCK as usize];
     let mut put = |at: usize, text: &[u8]| header[at..at + text.len()].copy_from_slice(text);
@@ -134,7 +134,7 @@ fn header(name: &str, bytes: u64) -> [u8; BLOCK as usize] {
     if octal.len() == 12 {
         put(124, octal.as_bytes());
     } else {
-        // More than 8 GiB: a binary number, marked by its highest bit.
+        // Sizes from 8 GiB up use the binary encoding, which the highest bit marks.
         put(124, &[0x80, 0, 0, 0]);
         put(128, &bytes.to_be_bytes());
     }
@@ -199,7 +199,7 @@ mod tests {
         }
         assert_eq!(fs::read_dir(out.path()).expect("lists").count(), sizes.len());
         let again = read_folder(&repository, &dump, out.path()).await;
-        assert!(again.is_err(), "nothing is written over");
+        assert!(again.is_err(), "existing files must not be overwritten");
     }
 
     #[tokio::test]

@@ -1,14 +1,15 @@
-//! Brings to the disk what has been written, while more is on its way. With one flush at the end, the disk has nothing to do until then.
+//! Flushes written data in the background while more is being written. With only one flush at the end, the disk would
+//! be idle until then.
 
 use std::fs::File;
 use std::io;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
-/// Bytes that are written between two flushes. Fewer cost more commits of the file system's journal.
+/// The number of bytes written between two flushes. A smaller value costs more file system journal commits.
 const STEP: u64 = 32 << 20;
 
-/// Flushes files in a thread of its own. What it has not flushed is still for a flush at the end.
+/// Flushes files on a background thread. The caller must still flush them at the end.
 #[derive(Debug)]
 pub(crate) struct EarlyFlush {
     files: SyncSender<File>,
@@ -17,8 +18,7 @@ pub(crate) struct EarlyFlush {
 }
 
 impl EarlyFlush {
-    /// # Errors
-    /// The system starts no thread.
+    /// Starts the flush thread.
     pub(crate) fn begin() -> io::Result<EarlyFlush> {
         let (files, arrive) = sync_channel::<File>(1);
         let thread = std::thread::Builder::new()
@@ -31,10 +31,11 @@ impl EarlyFlush {
         })
     }
 
-    /// So many bytes more were written into `file`. Never waits.
+    /// Records that `bytes` were written to `file`, and queues a flush if one is due. Never blocks.
     pub(crate) fn wrote(&mut self, file: &File, bytes: u64) {
         self.since += bytes;
-        // A disk that is busy with the last one is not idle; and without another descriptor it is left for the end.
+        // If the queue is full, the disk is busy anyway. If the descriptor cannot be duplicated, the final flush covers
+        // the data.
         if self.since >= STEP
             && let Ok(file) = file.try_clone()
             && self.files.try_send(file).is_ok()
@@ -43,10 +44,10 @@ impl EarlyFlush {
         }
     }
 
-    /// Waits for what is under way.
+    /// Waits for the queued flushes.
     ///
     /// # Errors
-    /// Something could not be flushed. It is told here and may not be told again by a later flush.
+    /// Returns the error of a failed flush. Do not ignore it: a later flush may not report it again.
     pub(crate) fn finish(self) -> io::Result<()> {
         drop(self.files);
         self.thread
@@ -61,7 +62,7 @@ mod tests {
 
     #[test]
     fn what_cannot_be_flushed_is_told_at_the_end() {
-        // A pipe has nothing to flush to: the call fails with EINVAL.
+        // Flushing a pipe fails with EINVAL.
         let (_reads, writes) = io::pipe().expect("a pipe");
         let pipe = File::from(std::os::fd::OwnedFd::from(writes));
         let folder = tempfile::tempdir().expect("a folder");
@@ -71,7 +72,7 @@ mod tests {
             flush.wrote(file, STEP - 1);
             assert_eq!(flush.since, STEP - 1);
             flush.wrote(file, 1);
-            assert_eq!(flush.since, 0, "it was handed on");
+            assert_eq!(flush.since, 0, "the flush was queued");
             assert_eq!(flush.finish().is_ok(), flushed);
         }
     }

@@ -1,7 +1,7 @@
-//! One object: a header in one line of text, then the content, compressed and perhaps encrypted.
+//! The object format: a one-line text header, followed by the compressed and optionally encrypted content.
 //!
-//! `pgctl-object 1 CRC32C JSON`, a line break, the payload. So `head -1` shows what it is, and what is not encrypted comes out
-//! with `tail -n +2 | zstd -d`.
+//! The header is `pgctl-object 1 CRC32C JSON` and a newline. So `head -1` describes an object, and `tail -n +2 | zstd
+//! -d` extracts an unencrypted one.
 
 use crate::cipher::{self, Secret};
 use crate::codec::Codec;
@@ -10,52 +10,52 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 const MAGIC: &str = "pgctl-object 1 ";
-/// The longest that a header can be: as much is read to learn about an object.
+/// The maximum header length. Reading this many bytes is enough to parse the header.
 pub(crate) const HEADER_MAX: usize = 4096;
-/// The longest content that one object may have: larger ones come in parts.
+/// The maximum content size of one object. Larger content is split into parts.
 pub(crate) const CONTENT_MAX: usize = 1 << 30;
 /// The longest content whose frame lengths are certain to fit into the header.
 const FRAMED_MAX: usize = 16 << 20;
 
-/// What an object is.
+/// The type of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
     /// A WAL segment.
     Segment,
-    /// The last, unfinished segment of a timeline.
+    /// The last, partial segment of a timeline.
     Partial,
-    /// A timeline's history.
+    /// A timeline history file.
     History,
-    /// A backup's label, as the server archives it.
+    /// A backup history file (`.backup`), as archived by the server.
     Label,
     /// A part of a base backup.
     Part,
-    /// The server's own list of a base backup's files.
+    /// PostgreSQL's backup manifest.
     Manifest,
-    /// A base backup's entry in the catalogue.
+    /// The metadata of a base backup or dump.
     Backup,
-    /// A data key, wrapped.
+    /// A wrapped data key.
     Key,
-    /// What keeps a backup.
+    /// A pin, which exempts a backup from retention.
     Pin,
-    /// What is to go, or is gone.
+    /// A marker, such as a record of a pending or completed deletion.
     Mark,
-    /// What a drill found.
+    /// The result of a restore drill.
     Evidence,
 }
 
-/// What is known of an object without reading its content.
+/// An object's header, which can be read without its content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     pub kind: Kind,
-    /// The name of what it holds, such as `000000010000000000000003`.
+    /// The name of the content, such as `000000010000000000000003`.
     pub name: String,
-    /// Bytes of the content.
+    /// The uncompressed size of the content.
     pub bytes: u64,
     /// BLAKE3 of the content, in hexadecimal.
     pub hash: String,
-    /// Bytes that follow the header.
+    /// The size of the payload that follows the header.
     pub stored: u64,
     pub codec: Codec,
     /// The compressed length of each frame, if the content has several.
@@ -63,7 +63,7 @@ pub struct Header {
     pub frames: Vec<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cipher: Option<CipherHeader>,
-    /// Who wrote it and when, for people.
+    /// Informational fields, such as the writing node and the time.
     #[serde(default)]
     pub about: BTreeMap<String, String>,
 }
@@ -73,11 +73,11 @@ pub struct Header {
 pub struct CipherHeader {
     /// The name of the data key.
     pub key: String,
-    /// In hexadecimal.
+    /// The salt from which the object key is derived, in hexadecimal.
     pub salt: String,
 }
 
-/// How to write objects.
+/// The compression and encryption settings for new objects.
 #[derive(Debug, Clone)]
 pub(crate) struct Packing {
     pub codec: Codec,
@@ -87,7 +87,7 @@ pub(crate) struct Packing {
 }
 
 impl Packing {
-    /// As it is.
+    /// Returns settings without compression or encryption.
     pub(crate) fn plain() -> Packing {
         Packing {
             codec: Codec::None,
@@ -97,12 +97,12 @@ impl Packing {
     }
 }
 
-/// The hash under which content is known.
+/// Returns the BLAKE3 hash of `content`, in hexadecimal.
 pub(crate) fn hash(content: &[u8]) -> String {
     blake3::hash(content).to_hex().to_string()
 }
 
-/// The object that holds `content`, whose hash is `known` where somebody has counted it already.
+/// Encodes `content` as an object. `known` is its hash, if the caller has already computed it.
 pub(crate) fn seal(
     kind: Kind,
     name: &str,
@@ -153,7 +153,7 @@ pub(crate) fn seal(
     Ok([line.as_bytes(), &payload].concat())
 }
 
-/// The header at the beginning of `object`, and where the payload begins.
+/// Parses the header at the start of `object`. Returns it with the offset of the payload.
 pub(crate) fn header(object: &[u8]) -> Result<(Header, usize), String> {
     let end = object
         .iter()
@@ -173,7 +173,7 @@ pub(crate) fn header(object: &[u8]) -> Result<(Header, usize), String> {
     Ok((header, end + 1))
 }
 
-/// The content of `object`, verified. `key` is needed where the header names one.
+/// Decodes `object` and verifies its content. `key` is required if the header names a data key.
 pub(crate) fn open(object: &[u8], key: Option<&Secret>) -> Result<(Header, Vec<u8>), String> {
     let (header, start) = header(object)?;
     let payload = &object[start..];
@@ -241,7 +241,8 @@ mod tests {
             for at in 0..object.len() {
                 let mut bad = object.clone();
                 bad[at] ^= 0x10;
-                // A frame of Zstandard or LZ4 has bits that mean nothing; what must not happen is another content.
+                // Zstandard and LZ4 frames have unused bits, so decoding may succeed. The content must then be
+                // unchanged.
                 if let Ok((header, back)) = open(&bad, key) {
                     assert!(back == content && header.name == "name", "byte {at} {packing:?}");
                 }

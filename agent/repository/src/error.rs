@@ -1,14 +1,14 @@
-//! What can go wrong with a repository, and what to do about it.
+//! The error type of repository operations.
 
 use crate::encryption::KeyProblem;
 use agent_core::units::Span;
 use std::io::ErrorKind;
 use std::time::Duration;
 
-/// Why something with a repository did not come off.
+/// The reason why a repository operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The store did not do it.
+    /// The store returned an error.
     #[error("repository \"{repository}\": could not {action} \"{key}\": {source}")]
     Store {
         repository: String,
@@ -16,7 +16,7 @@ pub enum Error {
         key: String,
         source: Box<object_store::Error>,
     },
-    /// The store did not answer.
+    /// The store did not respond in time.
     #[error(
         "repository \"{repository}\": could not {action} \"{key}\": timed out after {}; check that the \
          storage is reachable", Span(*.after)
@@ -27,7 +27,7 @@ pub enum Error {
         key: String,
         after: Duration,
     },
-    /// Earlier calls into a directory have not come back, so this one was not made.
+    /// The call was not made, because earlier file system calls are still blocked.
     #[error(
         "repository \"{repository}\": could not {action} \"{key}\": file system is not responding ({calls} \
          earlier calls are blocked); check that the file server is reachable"
@@ -38,13 +38,13 @@ pub enum Error {
         key: String,
         calls: usize,
     },
-    /// The object is not there, and the store is the right one.
+    /// The object does not exist, and the store has the expected repository ID.
     #[error("repository \"{repository}\": object \"{key}\" does not exist")]
     Missing { repository: String, key: String },
-    /// The store answers, and is not the repository that it should be.
+    /// The store responds, but does not hold the expected repository.
     #[error("repository \"{repository}\": {why}")]
     NotThisOne { repository: String, why: String },
-    /// An object is not what was written.
+    /// An object failed verification.
     #[error(
         "repository \"{repository}\": object \"{key}\" is damaged: {why}; run \"pgctl backup verify\" \
          to see what is affected"
@@ -54,7 +54,7 @@ pub enum Error {
         key: String,
         why: String,
     },
-    /// Another content is there under the same name.
+    /// An object with the same name and different content already exists.
     #[error(
         "repository \"{repository}\": object \"{key}\" already exists with different content ({hashes}). \
          Nothing was overwritten; this node's file is saved as \"{quarantine}\". Two servers wrote the same \
@@ -63,23 +63,23 @@ pub enum Error {
     Different {
         repository: String,
         key: String,
-        /// Theirs and ours.
+        /// The hashes of the stored content and of this node's.
         hashes: String,
         quarantine: String,
     },
-    /// A file is not what its name says.
+    /// The input or request is invalid, for example a file whose content does not match its name.
     #[error("{name}: {why}")]
     Refused { name: String, why: String },
-    /// The configuration makes no sense.
+    /// The configuration is invalid.
     #[error("repository \"{repository}\": {why}")]
     Config { repository: String, why: String },
-    /// A key to encrypt with or to read with is not to be had.
+    /// A key needed for encryption or decryption is unavailable.
     #[error("repository \"{repository}\": {why}")]
     Key { repository: String, why: String },
     /// The writer does not have the current encryption key.
     #[error("repository \"{repository}\": {problem}")]
     KeyRejected { repository: String, problem: KeyProblem },
-    /// A file on this machine.
+    /// An operation on a local file failed.
     #[error("could not {action} {path}: {source}")]
     File {
         action: &'static str,
@@ -89,7 +89,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the store did not answer, or answered with an error that may pass.
+    /// Returns whether the store timed out or returned an error that may be transient.
     #[must_use]
     pub fn is_outage(&self) -> bool {
         match self {
@@ -101,13 +101,13 @@ impl Error {
         }
     }
 
-    /// Whether the object is known not to be there.
+    /// Returns whether the object is known not to exist.
     #[must_use]
     pub fn is_missing(&self) -> bool {
         matches!(self, Error::Missing { .. })
     }
 
-    /// Whether there was no room for it.
+    /// Returns whether the store is out of space or quota.
     #[must_use]
     pub fn is_full(&self) -> bool {
         let Error::Store { source, .. } = self else {
@@ -125,7 +125,7 @@ impl Error {
         false
     }
 
-    /// The repository that it is about, if it is about one.
+    /// Returns the name of the affected repository, if any.
     #[must_use]
     pub fn repository(&self) -> Option<&str> {
         match self {

@@ -1,4 +1,4 @@
-//! What drills found: the proof that backups can be restored lies beside them.
+//! Stores the results of restore drills in the repository, with the backups that they tested.
 
 use crate::envelope::Kind;
 use crate::error::Error;
@@ -7,10 +7,7 @@ use crate::repository::Repository;
 use std::collections::BTreeMap;
 
 impl Repository {
-    /// Keeps what the drill `id` found, as JSON.
-    ///
-    /// # Errors
-    /// It cannot be written.
+    /// Stores the JSON result of drill `id`.
     pub async fn keep_evidence(&self, line: &Line, id: &str, json: Vec<u8>) -> Result<(), Error> {
         let writer = self.encrypting(line, id).await?;
         writer
@@ -19,10 +16,10 @@ impl Repository {
             .map(|_| ())
     }
 
-    /// What every drill found, by name: its id, and JSON.
+    /// Returns the ID and JSON result of every drill, sorted by name.
     ///
     /// # Errors
-    /// The store does not list, or an object is damaged.
+    /// Fails if the listing fails or an object is damaged.
     pub async fn evidence(&self, line: &Line) -> Result<Vec<(String, Vec<u8>)>, Error> {
         let mut found = Vec::new();
         for listed in self.list(&line.drills()).await? {

@@ -1,5 +1,5 @@
-//! A store for tests that breaks: whoever uses it is killed at some call, before or after that call had its effect, and calls
-//! of several users come in any order.
+//! An in-memory object store with fault injection, for tests. It can simulate a crash of its client at a chosen call,
+//! before or after that call takes effect. It can also hang, delay calls, and interleave concurrent clients randomly.
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -15,29 +15,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// What happens to its user.
+/// Wraps an in-memory store and injects faults.
 #[derive(Debug)]
 pub(crate) struct FaultyStore {
     inner: Arc<InMemory>,
-    /// Calls that still go well, of all the stores that its user has.
+    /// Counts down the calls until the crash. All stores of one client share it.
     left: Arc<AtomicU64>,
-    /// The call at which it breaks has its effect all the same.
+    /// Whether the call that crashes still takes effect.
     effect: bool,
-    /// For how long calls wait.
+    /// Determines how often each call yields. Zero disables the shuffling.
     order: AtomicU64,
-    /// No call is ever answered.
+    /// No call ever returns.
     hangs: bool,
-    /// How long the store thinks about an object, and about each one of a listing.
+    /// The latency of each call, and of each entry in a listing.
     takes: (Duration, Duration),
 }
 
 impl FaultyStore {
-    /// Breaks at the call after `calls`.
+    /// Returns a store that fails from its `calls`th call on.
     pub(crate) fn broken_after(inner: &Arc<InMemory>, calls: u64, effect: bool) -> Arc<FaultyStore> {
         FaultyStore::broken_with(inner, &Arc::new(AtomicU64::new(calls)), effect)
     }
 
-    /// The same, with others that the same user has.
+    /// Like `broken_after`, with a countdown that is shared between stores.
     pub(crate) fn broken_with(
         inner: &Arc<InMemory>,
         left: &Arc<AtomicU64>,
@@ -53,7 +53,7 @@ impl FaultyStore {
         })
     }
 
-    /// Takes every call and answers none.
+    /// Returns a store whose calls never return.
     pub(crate) fn hung(inner: &Arc<InMemory>) -> Arc<FaultyStore> {
         Arc::new(FaultyStore {
             inner: Arc::clone(inner),
@@ -65,7 +65,7 @@ impl FaultyStore {
         })
     }
 
-    /// Never breaks; its calls come in an order that `seed` makes.
+    /// Returns a store that never fails, and interleaves concurrent calls in an order determined by `seed`.
     pub(crate) fn shuffled(inner: &Arc<InMemory>, seed: u64) -> Arc<FaultyStore> {
         Arc::new(FaultyStore {
             inner: Arc::clone(inner),
@@ -77,7 +77,7 @@ impl FaultyStore {
         })
     }
 
-    /// Never breaks, and takes so long for a call that reads or writes an object, and for each object that it lists.
+    /// Returns a store that never fails, and delays each read or write and each listed entry.
     pub(crate) fn slow(inner: &Arc<InMemory>, call: Duration, listed: Duration) -> Arc<FaultyStore> {
         Arc::new(FaultyStore {
             inner: Arc::clone(inner),
@@ -96,7 +96,7 @@ impl FaultyStore {
         }
     }
 
-    /// How many calls were left before this one.
+    /// Decrements the countdown and returns its previous value.
     fn count_down(&self) -> u64 {
         let count = |left: u64| Some(left.saturating_sub(1));
         self.left
@@ -104,7 +104,7 @@ impl FaultyStore {
             .unwrap_or(0)
     }
 
-    /// Whether this call goes well, and whether it has its effect.
+    /// Applies the delays. Returns whether this call succeeds, and whether it takes effect.
     async fn call(&self) -> (bool, bool) {
         if self.hangs {
             std::future::pending::<()>().await;
@@ -213,7 +213,7 @@ impl ObjectStore for FaultyStore {
     }
 }
 
-/// Every key that is there.
+/// Returns all keys in the store, sorted.
 pub(crate) async fn keys(inner: &InMemory) -> Vec<String> {
     let listed: Vec<ObjectMeta> = inner.list(None).try_collect().await.expect("memory lists");
     let mut keys: Vec<String> = listed.into_iter().map(|meta| meta.location.to_string()).collect();

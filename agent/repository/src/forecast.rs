@@ -1,4 +1,4 @@
-//! What a restore will take, and what will not be in it: for its preview.
+//! Estimates how long a restore will take and which data it will exclude, for the restore preview.
 
 use crate::catalogue::Catalogue;
 use crate::error::Error;
@@ -10,8 +10,8 @@ use crate::timestamp;
 use agent_core::units::Size;
 use serde::{Deserialize, Serialize};
 
-/// How fast a drill was, of what it has left in the repository. It runs with little memory at the lowest priority, so a restore is
-/// hardly slower.
+/// The measurements in a drill result. A drill runs with little memory at the lowest priority, so a real restore is
+/// rarely slower.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Pace {
     #[serde(default)]
@@ -22,22 +22,22 @@ pub struct Pace {
     succeeded: bool,
     #[serde(default)]
     began_unix_ms: i64,
-    /// For so many bytes.
+    /// The time taken to restore `bytes`.
     #[serde(default)]
     restore_ms: u64,
     #[serde(default)]
     bytes: u64,
-    /// For so many segments.
+    /// The time taken to replay `wal_segments`.
     #[serde(default)]
     recovery_ms: u64,
     #[serde(default)]
     wal_segments: u64,
 }
 
-/// How fast the newest drill was that came off; `None` if none has.
+/// Returns the measurements of the newest successful drill, if any.
 ///
 /// # Errors
-/// The store does not list, or what a drill has left is damaged.
+/// Fails if the listing fails or a drill result is damaged.
 pub async fn pace(repository: &Repository, line: &Line) -> Result<Option<Pace>, Error> {
     let drills: Vec<(String, Pace)> = repository.read_all(&line.drills()).await?;
     let measured = drills
@@ -47,36 +47,36 @@ pub async fn pace(repository: &Repository, line: &Line) -> Result<Option<Pace>, 
     Ok(measured.max_by_key(|pace| pace.began_unix_ms))
 }
 
-/// What is to be expected of a restore.
+/// The expected duration and extent of a restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Forecast {
     pub bytes: u64,
-    /// Segments to replay, at most.
+    /// The maximum number of segments to replay.
     pub segments: u64,
-    /// `None` if no drill has measured any.
+    /// `None` if no drill has succeeded.
     pub times: Option<Times>,
-    /// What was committed later is not in it, ms since 1970; `None` where only the server can tell.
+    /// Commits after this time, in Unix milliseconds, are excluded. `None` if only recovery can determine it.
     pub until_ms: Option<i64>,
-    /// Segments that are archived and come after the target, at most.
+    /// The maximum number of archived segments after the target.
     pub segments_left_out: u64,
-    /// When the last of them was archived, ms since 1970.
+    /// When the last of those segments was archived, in Unix milliseconds.
     pub archived_until_ms: Option<i64>,
     #[serde(skip)]
     target: Target,
 }
 
-/// How long it takes.
+/// The estimated durations of a restore's phases.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Times {
     pub restore_ms: u64,
     pub recovery_ms: u64,
-    /// The drill that was as fast, and where it ran.
+    /// The ID of the drill that the estimate is based on. `node` is where it ran.
     pub drill: String,
     pub node: String,
 }
 
 impl Forecast {
-    /// Of a plan whose backup is `entry`; `bytes` are to be restored.
+    /// Estimates a plan that restores `bytes` from the backup `entry`.
     #[must_use]
     pub fn of(
         plan: &Plan,
@@ -91,7 +91,7 @@ impl Forecast {
             Target::Immediate => (inventory.number_of(entry.stop), Some(entry.ended_ms)),
             Target::Lsn(lsn) => {
                 let last = inventory.number_of(*lsn);
-                // What was archived before it is in it for sure.
+                // Everything archived before the target's segment is certain to be included.
                 let before = last
                     .checked_sub(1)
                     .and_then(|before| written(plan, inventory, before));
@@ -109,7 +109,7 @@ impl Forecast {
         let last = last.clamp(begins, reach.max(begins));
         let segments = last - begins + 1;
         let after = match (&plan.target, plan.target_at) {
-            // It may be anywhere behind the backup.
+            // The target may be anywhere after the backup's end.
             (Target::Xid(_) | Target::Name(_), None) => inventory.number_of(entry.stop),
             _ => last,
         };
@@ -129,7 +129,7 @@ impl Forecast {
         }
     }
 
-    /// For people.
+    /// Formats the estimate as lines of the preview.
     #[must_use]
     pub fn lines(&self) -> Vec<String> {
         vec![self.takes(), self.without()]
@@ -173,9 +173,9 @@ impl Forecast {
     }
 }
 
-/// When the segment of that number on the plan's line was archived.
+/// Returns when segment `number` in the plan's timeline history was archived.
 fn written(plan: &Plan, inventory: &Inventory, number: u64) -> Option<i64> {
-    // Where a timeline ends in a segment, the next one has it as well, and that is the one that is replayed.
+    // A segment with a timeline switch exists on both timelines, and recovery replays the later one.
     let spans = plan.spans.iter().rev();
     let mut timelines = spans
         .filter(|span| span.contains(span.timeline, number))
@@ -183,13 +183,13 @@ fn written(plan: &Plan, inventory: &Inventory, number: u64) -> Option<i64> {
     inventory.written_ms.get(&(timelines.next()?, number)).copied()
 }
 
-/// The share of `of_all_ms` that `part` of `all` takes.
+/// Scales `of_all_ms` by `part / all`.
 fn share(of_all_ms: u64, part: u64, all: u64) -> u64 {
     let share = u128::from(of_all_ms) * u128::from(part) / u128::from(all.max(1));
     u64::try_from(share).unwrap_or(u64::MAX)
 }
 
-/// `3 h 20 min`, `12 min`, `40 s`.
+/// Formats a duration such as `3 h 20 min`, `12 min` or `40 s`.
 fn duration(ms: u64) -> String {
     let seconds = ms.div_ceil(1000);
     match (seconds / 3600, seconds / 60 % 60) {
@@ -210,7 +210,7 @@ mod tests {
 
     const SEGMENT: u64 = 16 << 20;
 
-    /// Segments 1 to 10, one archived a minute; the backup is in the second, and ended in that minute.
+    /// Returns a plan over segments 1 to 10, archived one per minute. The backup is in segment 2 and ended in minute 2.
     fn scene(target: Target) -> (Plan, Catalogue, Inventory) {
         let timeline = TimelineId(1);
         let inventory = Inventory {
@@ -309,7 +309,7 @@ mod tests {
             "excludes  transactions committed after 1970-01-01 00:02:00.000+00: 8 min, up to 8 archived \
              segments, and all unarchived WAL"
         );
-        // A drill that had nothing to replay says nothing of that.
+        // A drill that replayed no WAL must not cause a division by zero.
         let pace = pace_of(10, 1, 0, 0);
         let forecast = Forecast::of(&plan, &entry, u64::MAX, &inventory, Some(&pace));
         assert_eq!(forecast.times.expect("measured").restore_ms, u64::MAX);

@@ -1,4 +1,4 @@
-//! WAL that was given up: its node had to let go of it before it was archived, so that there is a hole, and everybody knows.
+//! Records WAL segments that a node discarded without archiving them, so that the resulting gaps can be explained.
 
 use crate::envelope::{Kind, hash};
 use crate::error::Error;
@@ -6,22 +6,19 @@ use crate::layout::Line;
 use crate::repository::Repository;
 use serde::{Deserialize, Serialize};
 
-/// What one node has let go of.
+/// A record of the segments that one node discarded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GivenUp {
     pub node: String,
-    /// By name.
+    /// The segment file names.
     pub segments: Vec<String>,
-    /// By the node's wall clock, ms since 1970.
+    /// Unix time in milliseconds, from the node's wall clock.
     pub at_ms: i64,
-    /// For a person.
+    /// A human-readable reason.
     pub why: String,
 }
 
-/// Notes it in a repository. Safe to repeat.
-///
-/// # Errors
-/// It cannot be written.
+/// Writes the record to a repository. Idempotent.
 pub async fn note_given_up(repository: &Repository, line: &Line, what: &GivenUp) -> Result<(), Error> {
     let name = format!(
         "{}-{}",
@@ -33,11 +30,11 @@ pub async fn note_given_up(repository: &Repository, line: &Line, what: &GivenUp)
     Ok(())
 }
 
-/// All that was given up of a line, oldest first, and the names of notes that are damaged: what those said is not known, and
-/// they stand in the way of nothing, for what is missing is found without them.
+/// Returns an incarnation's records of discarded WAL, oldest first, and the keys of damaged records. A damaged record
+/// is not an error, because gaps are detected without it.
 ///
 /// # Errors
-/// The store does not list, or does not give a note.
+/// Fails if the store cannot list or read the records.
 pub async fn given_up(repository: &Repository, line: &Line) -> Result<(Vec<GivenUp>, Vec<String>), Error> {
     let (mut found, mut damaged) = (Vec::<GivenUp>::new(), Vec::new());
     for listed in repository.list(&line.given_up()).await? {
@@ -52,10 +49,8 @@ pub async fn given_up(repository: &Repository, line: &Line) -> Result<(Vec<Given
     Ok((found, damaged))
 }
 
-/// Which of these segments are not in a repository: another node may have archived what this one has let go of.
-///
-/// # Errors
-/// The store does not answer.
+/// Returns those of `segments` that a repository lacks. Another node may have archived a segment that this node
+/// discarded.
 pub async fn still_missing(
     repository: &Repository,
     line: &Line,
@@ -66,7 +61,7 @@ pub async fn still_missing(
         match repository.header(&line.segment_key(name)).await {
             Ok(_) => {}
             Err(error) if error.is_missing() => missing.push(name.clone()),
-            // Nobody who has it will come to put it right.
+            // A damaged segment counts as missing, because no node that has it will repair it.
             Err(Error::Damaged { .. }) => missing.push(name.clone()),
             Err(error) => return Err(error),
         }
@@ -121,6 +116,6 @@ mod tests {
             said.contains("possibly discarded") && said.contains(&listed[0].key),
             "{said}"
         );
-        assert!(!known, "verifying goes on asking for it");
+        assert!(!known, "verification must still report the segment");
     }
 }

@@ -18,12 +18,12 @@ use std::path::{Path, PathBuf};
 const PREFIX: &str = "INCREMENTAL.";
 const MAGIC: u32 = 0xd3ae_1f0d;
 const PAGE: u64 = 8192;
-/// Pages that a file of a relation may have.
+/// The maximum number of pages in a relation file.
 const PAGES_MAX: u32 = 131_072;
 const LABEL: &str = "backup_label";
 const MANIFEST: &str = "backup_manifest";
 
-/// The path of the file that an increment's file belongs to; `None` if it is none.
+/// Returns the path of the file that an `INCREMENTAL.` file applies to, or `None` for any other path.
 pub(crate) fn name_of(path: &str) -> Option<String> {
     let (folder, name) = path.rsplit_once('/')?;
     let name = name.strip_prefix(PREFIX)?;
@@ -39,7 +39,7 @@ struct Header {
 }
 
 impl Header {
-    /// Pages of the combined file.
+    /// Returns the number of pages in the combined file.
     fn length(&self) -> u32 {
         self.truncation.max(self.pages.last().map_or(0, |page| page + 1))
     }
@@ -69,7 +69,7 @@ impl HeaderReader {
     }
 }
 
-/// One file that is brought from what the last backup had to what this one has.
+/// Applies an `INCREMENTAL.` file to the file that was restored from the parent backup.
 #[derive(Debug)]
 pub(crate) struct Increment {
     file: File,
@@ -80,9 +80,9 @@ pub(crate) struct Increment {
 #[derive(Debug)]
 struct Plan {
     pages: Vec<u32>,
-    /// Pages of the file in the end.
+    /// The final number of pages in the file.
     length: u32,
-    /// Bytes of the content that were written.
+    /// The page bytes written so far.
     done: u64,
 }
 
@@ -104,7 +104,7 @@ impl Increment {
         })
     }
 
-    /// Takes the next bytes.
+    /// Consumes the next bytes of the `INCREMENTAL.` file.
     pub(crate) fn take(&mut self, mut piece: &[u8]) -> Result<(), String> {
         if self.plan.is_none() {
             self.plan = self.header.take(&mut piece)?.map(|header| Plan {
@@ -138,20 +138,20 @@ impl Increment {
         Ok(())
     }
 
-    /// All of it was taken.
+    /// Checks that the input was complete, and sets the file's final length.
     pub(crate) fn finish(self) -> Result<(), String> {
         let plan = self.plan.ok_or("incremental file header is truncated")?;
         if plan.done != plan.pages.len() as u64 * PAGE {
             return Err("incremental file has fewer blocks than its header lists".to_owned());
         }
-        // Truncated, or longer by pages that were never written.
+        // This truncates the file, or extends it with pages that were never written.
         self.file
             .set_len(u64::from(plan.length) * PAGE)
             .map_err(|error| error.to_string())
     }
 }
 
-/// How long the header is, as far as can be told.
+/// Returns the header's length, or a lower bound while its fixed part is incomplete.
 fn header_bytes(header: &[u8]) -> Result<usize, String> {
     if header.len() < 12 {
         return Ok(12);
@@ -164,7 +164,7 @@ fn header_bytes(header: &[u8]) -> Result<usize, String> {
         return Err("incremental file has an invalid block list".to_owned());
     }
     let bytes = 12 + 4 * count as usize;
-    // Before pages it is filled up to a whole one.
+    // If pages follow, the header is padded to a page boundary.
     Ok(if count > 0 {
         bytes.next_multiple_of(PAGE as usize)
     } else {
@@ -178,7 +178,7 @@ fn word(bytes: &[u8], index: usize) -> u32 {
     four.map_or(0, u32::from_le_bytes)
 }
 
-/// Whether what was unpacked last is an increment of `before`.
+/// Checks that the restored `backup_label` belongs to an incremental backup based on `before`.
 pub(crate) fn is_of(into: &Path, before: &Catalogue) -> Result<(), String> {
     let label = os_account::read_to_string(into.join(LABEL)).map_err(|error| format!("{LABEL}: {error}"))?;
     let from = label
@@ -195,8 +195,8 @@ pub(crate) fn is_of(into: &Path, before: &Catalogue) -> Result<(), String> {
     Ok(())
 }
 
-/// Removes what the newer backup does not list: it was dropped. Behind a link, to a tablespace, only what lies in folders
-/// that it lists: others may have put theirs beside them.
+/// Removes the files that the newer backup does not list, because they were dropped. At the top of a tablespace, which
+/// is reached through a link, unlisted entries are kept, because they may belong to other clusters.
 pub(crate) fn remove_all_but(folder: &Path, listed: &BTreeSet<PathBuf>) -> Result<(), String> {
     let failed = |error: std::io::Error| format!("{}: {error}", folder.display());
     let is_link = folder.is_symlink();
@@ -221,7 +221,8 @@ pub(crate) fn remove_all_but(folder: &Path, listed: &BTreeSet<PathBuf>) -> Resul
     Ok(())
 }
 
-/// Makes a full backup of what was an increment: the server does not start from one, and the manifest lists its files.
+/// Rewrites `backup_label` and the manifest as those of a full backup. PostgreSQL does not start from an incremental
+/// backup, and the manifest must list the combined files.
 pub(crate) fn make_whole(into: &Path, changed: &BTreeSet<String>) -> Result<(), String> {
     let label = into.join(LABEL);
     let text = os_account::read_to_string(&label).map_err(|error| format!("{LABEL}: {error}"))?;
@@ -276,7 +277,7 @@ struct ManifestFile {
     checksum: Option<String>,
 }
 
-/// Bytes and checksum of a file, as a manifest has them.
+/// Returns a file's size and CRC32C, in the manifest's encoding.
 fn measure(path: &Path) -> std::io::Result<(u64, String)> {
     let mut file = os_account::open(path)?;
     let (mut bytes, mut sum) = (0, 0);
@@ -297,7 +298,7 @@ fn measure(path: &Path) -> std::io::Result<(u64, String)> {
     Ok((bytes, digits))
 }
 
-/// A manifest as the server writes it: the last line has the hash of all before it.
+/// Serializes a manifest in PostgreSQL's format. The last line has the hash of all preceding lines.
 fn written(manifest: &Manifest) -> serde_json::Result<String> {
     fn list(text: &mut String, name: &str, items: &[impl Serialize]) -> serde_json::Result<()> {
         text.push_str(&format!("\"{name}\": ["));

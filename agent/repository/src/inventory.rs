@@ -1,4 +1,4 @@
-//! Which WAL is there, which is missing, and which of it belongs to a line of history.
+//! The inventory of archived WAL: which segments exist, which are missing, and which belong to a timeline history.
 
 use crate::catalogue::Catalogue;
 use crate::envelope::HEADER_MAX;
@@ -11,50 +11,50 @@ use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Where PostgreSQL's default puts it; used where nothing says otherwise.
+/// PostgreSQL's default segment size, used if no archived segment shows another.
 const SEGMENT_BYTES: u64 = 16 << 20;
 
-/// What of a line's WAL is in a repository.
+/// The archived WAL of one incarnation in one repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inventory {
-    /// Bytes of each segment.
+    /// The WAL segment size.
     pub segment_bytes: u64,
-    /// The numbers of the segments of each timeline.
+    /// The numbers of the archived segments of each timeline.
     pub segments: BTreeMap<TimelineId, BTreeSet<u64>>,
-    /// The histories that are there.
+    /// The archived timeline histories.
     pub histories: BTreeMap<TimelineId, TimelineHistory>,
-    /// When each segment was written, by the store's clock, ms since 1970.
+    /// When each segment was archived, in Unix milliseconds by the store's clock.
     pub written_ms: BTreeMap<(TimelineId, u64), i64>,
-    /// Bytes of each segment, as it is stored.
+    /// The stored size of each segment.
     pub sizes: BTreeMap<(TimelineId, u64), u64>,
-    /// Of all of them.
+    /// The total stored size of the segments.
     pub stored_bytes: u64,
-    /// What retention has deleted: it is missing and nobody misses it.
+    /// The ranges that retention has deleted. They do not count as gaps.
     pub expired: Vec<Span>,
-    /// What nodes had to let go of: it is missing for good.
+    /// The segments that nodes discarded without archiving. They are permanently missing.
     pub given_up: Vec<GivenUp>,
-    /// Notes of that which are damaged.
+    /// The keys of damaged records of discarded WAL.
     pub damaged_notes: Vec<String>,
 }
 
-/// Segments that should be there and are not.
+/// A gap in the WAL archive: consecutive segments that should exist but do not.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Hole {
     pub timeline: TimelineId,
-    /// By name, both ends included.
+    /// The name of the first missing segment. `last` is inclusive.
     pub first: String,
     pub last: String,
     pub segments: u64,
-    /// When the segment before it was archived, ms since 1970.
+    /// When the preceding segment was archived, in Unix milliseconds.
     pub after_ms: Option<i64>,
-    /// When the one after it was.
+    /// When the following segment was archived.
     pub before_ms: Option<i64>,
-    /// Why, where a node had to let go of any of them.
+    /// The reason, if a node discarded any of the segments.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub given_up: Option<String>,
 }
 
-/// A stretch of one timeline on a line of history, by the numbers of segments, both ends included.
+/// An inclusive range of segment numbers on one timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     pub timeline: TimelineId,
@@ -63,7 +63,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// What is left of it without `others`, in pieces.
+    /// Returns the parts of this range that `others` do not cover.
     #[must_use]
     pub fn without(self, others: &[Span]) -> Vec<Span> {
         let mut left = vec![self];
@@ -88,14 +88,13 @@ impl Span {
         left
     }
 
-    /// Whether a segment is in it.
     #[must_use]
     pub fn contains(&self, timeline: TimelineId, number: u64) -> bool {
         self.timeline == timeline && (self.first..=self.last).contains(&number)
     }
 }
 
-/// `numbers` of one timeline, ascending, as spans.
+/// Groups the ascending segment `numbers` of one timeline into ranges.
 pub(crate) fn spans_of(timeline: TimelineId, numbers: impl IntoIterator<Item = u64>) -> Vec<Span> {
     let mut spans: Vec<Span> = Vec::new();
     for number in numbers {
@@ -111,10 +110,10 @@ pub(crate) fn spans_of(timeline: TimelineId, numbers: impl IntoIterator<Item = u
     spans
 }
 
-/// Looks at what is there.
+/// Lists all archived WAL of an incarnation.
 ///
 /// # Errors
-/// The store does not list, or a history cannot be read.
+/// Fails if the listing fails or a history file cannot be read.
 pub async fn inventory(repository: &Repository, line: &Line) -> Result<Inventory, Error> {
     let mut names = Vec::new();
     let mut samples = Vec::new();
@@ -135,7 +134,7 @@ pub async fn inventory(repository: &Repository, line: &Line) -> Result<Inventory
     Ok(found)
 }
 
-/// Everything but the segments.
+/// Returns an inventory with the histories and the records of expired and discarded WAL, but no segments.
 pub(crate) async fn without_segments(
     repository: &Repository,
     line: &Line,
@@ -164,9 +163,9 @@ pub(crate) async fn without_segments(
     Ok(found)
 }
 
-/// How large the line's segments are, by one of those named.
+/// Reads the segment size from the header of one of the sample objects.
 async fn segment_bytes(repository: &Repository, samples: &[String]) -> Result<u64, Error> {
-    // Retention deletes the oldest meanwhile, perhaps.
+    // Start with the newest, because retention may be deleting the oldest.
     for key in samples.iter().rev() {
         match repository.header(key).await {
             Ok(header) => return Ok(header.bytes),
@@ -178,19 +177,18 @@ async fn segment_bytes(repository: &Repository, samples: &[String]) -> Result<u6
 }
 
 impl Inventory {
-    /// The segment that holds the byte at `lsn`.
+    /// Returns the number of the segment that contains `lsn`.
     #[must_use]
     pub fn number_of(&self, lsn: Lsn) -> u64 {
         lsn.0 / self.segment_bytes.max(1)
     }
 
-    /// The name of a segment.
     #[must_use]
     pub fn name_of(&self, timeline: TimelineId, number: u64) -> String {
         Segment::numbered(timeline, number, self.segment_bytes.max(1)).to_string()
     }
 
-    /// Whether that segment is there.
+    /// Returns whether the segment is archived.
     #[must_use]
     pub fn has(&self, timeline: TimelineId, number: u64) -> bool {
         self.segments
@@ -198,7 +196,7 @@ impl Inventory {
             .is_some_and(|there| there.contains(&number))
     }
 
-    /// Every timeline that is known of: from segments, from histories, and as somebody's ancestor.
+    /// Returns every timeline that has segments or a history file, or is an ancestor in one.
     #[must_use]
     pub fn timelines(&self) -> BTreeSet<TimelineId> {
         let ancestors = self.histories.values().flat_map(|history| &history.switches);
@@ -210,7 +208,7 @@ impl Inventory {
             .collect()
     }
 
-    /// The timeline that was written to last.
+    /// Returns the timeline of the most recently archived segment.
     #[must_use]
     pub fn current_timeline(&self) -> Option<TimelineId> {
         let newest = self.written_ms.iter().max_by_key(|(of, ms)| (**ms, **of));
@@ -228,7 +226,6 @@ impl Inventory {
         }
     }
 
-    /// Forgets segments.
     pub(crate) fn forget(&mut self, timeline: TimelineId, number: u64) {
         if let Some(there) = self.segments.get_mut(&timeline) {
             there.remove(&number);
@@ -241,7 +238,7 @@ impl Inventory {
         self.stored_bytes = self.stored_bytes.saturating_sub(bytes);
     }
 
-    /// The newest timeline: of those that have a history or segments, the highest number.
+    /// Returns the highest timeline that has a history file or segments.
     #[must_use]
     pub fn newest_timeline(&self) -> Option<TimelineId> {
         let with_segments = self.segments.keys().next_back().copied();
@@ -249,7 +246,7 @@ impl Inventory {
         with_segments.max(with_history)
     }
 
-    /// Every segment that is missing between the oldest and the newest WAL that is known of, on every timeline.
+    /// Returns the gaps between the oldest and the newest known WAL, on every timeline.
     #[must_use]
     pub fn holes(&self) -> Vec<Hole> {
         let gaps = self.unexpected_gaps().into_iter();
@@ -283,12 +280,12 @@ impl Inventory {
         })
     }
 
-    /// [`Inventory::holes`] by number.
+    /// Like [`Inventory::holes`], as ranges of segment numbers.
     pub(crate) fn unexpected_gaps(&self) -> Vec<Span> {
         let mut holes = Vec::new();
         for timeline in self.timelines() {
             let there = self.segments.get(&timeline);
-            // Where a later timeline left this one, everything before that point must be there.
+            // If a later timeline forked from this one, all segments before the fork must exist.
             let left = self
                 .histories
                 .values()
@@ -313,7 +310,7 @@ impl Inventory {
         holes
     }
 
-    /// What of a span is missing.
+    /// Returns the gaps within `span`, including segments that retention has deleted.
     #[must_use]
     pub fn missing(&self, span: Span) -> Vec<Hole> {
         let gaps = self.gaps(span).into_iter();
@@ -377,13 +374,13 @@ impl Inventory {
         ))
     }
 
-    /// Whether a node had to let go of that segment.
+    /// Returns whether a node discarded the segment without archiving it.
     pub(crate) fn was_given_up(&self, timeline: TimelineId, number: u64) -> bool {
         self.given_up_in(timeline, number, number).is_some()
     }
 
-    /// The stretches of WAL that lead from `start` on `from` to the end of `to`, oldest first; the last one is open and
-    /// ends with `u64::MAX`. `None` if `to` does not descend from that point.
+    /// Returns the segment ranges that recovery replays from `start` on timeline `from` to the end of timeline `to`,
+    /// oldest first. The last range ends at `u64::MAX`. Returns `None` if `to` does not descend from that position.
     #[must_use]
     pub fn line_of(&self, from: TimelineId, start: Lsn, to: TimelineId) -> Option<Vec<Span>> {
         let mut first = self.number_of(start);
@@ -406,7 +403,7 @@ impl Inventory {
         let mut spans = Vec::new();
         for switch in &history.switches[begin..] {
             let left = self.number_of(switch.end);
-            // The segment in which a timeline was left is on the next timeline, which begins with a copy of it.
+            // The segment that contains a fork is read from the next timeline, which begins with a copy of it.
             if left > first {
                 spans.push(Span {
                     timeline: switch.timeline,
@@ -424,8 +421,8 @@ impl Inventory {
         Some(spans)
     }
 
-    /// Who has the WAL of `timeline` in the segment in which that was left, if nobody has archived it there: the timeline that goes
-    /// on from it begins with a copy, up to where it was left.
+    /// Finds a substitute for an unarchived segment of `timeline` that contains a fork. A child timeline begins with a
+    /// copy of that segment, which is valid up to the fork. Returns the child timeline and the fork LSN.
     #[must_use]
     pub fn copy_of(&self, timeline: TimelineId, number: u64) -> Option<(TimelineId, Lsn)> {
         let later = self.histories.values().filter(|later| later.timeline != timeline);
@@ -435,7 +432,7 @@ impl Inventory {
             .max_by_key(|(_, end)| *end)
     }
 
-    /// The newest segment that is reached on `spans` without a hole; `None` if the first one is missing.
+    /// Returns the last segment of `spans` before the first gap, or `None` if the first segment is missing.
     #[must_use]
     pub fn reach(&self, spans: &[Span]) -> Option<(TimelineId, u64)> {
         let mut reached = None;
@@ -453,7 +450,7 @@ impl Inventory {
     }
 }
 
-/// The timeline from which `history`'s own one was begun, and where.
+/// Returns the parent of the history's timeline, and the LSN of the fork.
 fn parent(history: &TimelineHistory) -> Option<(TimelineId, Lsn)> {
     history
         .switches
@@ -500,7 +497,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_failover_that_left_segments_behind_shows_as_a_hole() {
-        // The old primary archived up to 6, and the new one begins in the middle of 10.
+        // The old primary archived up to segment 6, and the new timeline begins in the middle of segment 10.
         let history: &[(u32, u64)] = &[(1, 10 * MIB + 5)];
         let inventory = made_of(&[(1, 3..=6), (2, 10..=12)], &[(2, history)]);
         let holes = inventory.holes();
@@ -524,7 +521,7 @@ pub(crate) mod tests {
         let inventory = made_of(&[(1, 3..=4), (1, 6..=9), (2, 12..=12)], &[(2, history)]);
         assert_eq!(shown(&inventory.holes()), [(1, 1), (2, 2)]);
         let nothing = made_of(&[], &[(2, history)]);
-        assert_eq!(shown(&nothing.holes()), [], "nothing is known to have been there");
+        assert_eq!(shown(&nothing.holes()), [], "no segment is known to have existed");
         let all_gone = made_of(&[(2, 10..=10)], &[(2, history)]);
         assert_eq!(shown(&all_gone.holes()), [], "the parent was never archived");
     }
@@ -554,7 +551,7 @@ pub(crate) mod tests {
         assert_eq!(
             inventory.missing(own).len(),
             2,
-            "a restore misses it all the same"
+            "a restore still lacks these segments"
         );
     }
 
@@ -565,7 +562,7 @@ pub(crate) mod tests {
         let inventory = made_of(&[(1, 3..=9), (3, 10..=14)], &[(2, second), (3, third)]);
         let spans = inventory
             .line_of(TimelineId(1), Lsn(4 * MIB), TimelineId(3))
-            .expect("a line");
+            .expect("a recovery path");
         let span = |timeline, first, last| Span {
             timeline: TimelineId(timeline),
             first,
@@ -580,10 +577,10 @@ pub(crate) mod tests {
         assert_eq!(
             inventory.line_of(TimelineId(1), Lsn(11 * MIB), TimelineId(3)),
             None,
-            "it was left before that point"
+            "the fork precedes that LSN"
         );
         assert_eq!(inventory.line_of(TimelineId(4), Lsn(0), TimelineId(3)), None);
-        // A restore that was to follow timeline 2, and ended before that begins.
+        // A restore that targeted timeline 2, but ended before that timeline begins.
         let back: &[(u32, u64)] = &[(1, 10 * MIB + 5), (2, 6 * MIB + 5)];
         let restored = made_of(&[], &[(2, second), (3, back)]);
         assert_eq!(
@@ -594,7 +591,7 @@ pub(crate) mod tests {
         let holed = made_of(&[(1, 4..=5), (1, 7..=9), (3, 10..=14)], &[(3, third)]);
         let spans = holed
             .line_of(TimelineId(1), Lsn(4 * MIB), TimelineId(3))
-            .expect("a line");
+            .expect("a recovery path");
         assert_eq!(holed.reach(&spans), Some((TimelineId(1), 5)));
     }
 }

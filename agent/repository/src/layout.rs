@@ -1,13 +1,14 @@
-//! The names of objects, as `docs/repository.md` has them.
+//! Builds object keys, as specified in `docs/repository.md`.
 
 use crate::wal_name::Segment;
 use agent_core::pg::{SystemId, TimelineId};
 use std::fmt;
 
-/// Says that this is a repository, and which one.
+/// The key of the object that marks a store as a repository and holds its ID.
 pub(crate) const MARKER: &str = "repository.json";
 
-/// One incarnation of one cluster: WAL of two of them never mixes.
+/// Identifies one incarnation of a cluster, and builds the keys of its objects. Each incarnation has its own key
+/// prefix, so WAL of different incarnations never mixes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Line {
     cluster: String,
@@ -21,7 +22,7 @@ impl fmt::Display for Line {
 }
 
 impl Line {
-    /// The line of the database cluster `system_id`, operated as `cluster`.
+    /// Returns the incarnation with system identifier `system_id` of the cluster named `cluster`.
     #[must_use]
     pub fn new(cluster: &str, system_id: SystemId) -> Line {
         Line {
@@ -30,7 +31,6 @@ impl Line {
         }
     }
 
-    /// The line with these names.
     #[must_use]
     pub fn of_parts(cluster: &str, incarnation: &str) -> Line {
         Line {
@@ -39,7 +39,7 @@ impl Line {
         }
     }
 
-    /// The line whose objects have `key` among them.
+    /// Returns the incarnation that the object `key` belongs to.
     #[must_use]
     pub(crate) fn of_key(key: &str) -> Option<Line> {
         let mut words = key.split('/');
@@ -56,7 +56,7 @@ impl Line {
         &self.cluster
     }
 
-    /// The database cluster's number, and what tells apart those that were restored from it.
+    /// Returns the incarnation's name, which is its system identifier.
     #[must_use]
     pub fn incarnation(&self) -> &str {
         &self.incarnation
@@ -73,12 +73,12 @@ impl Line {
         )
     }
 
-    /// Holds the segments of 4 GiB of WAL.
+    /// The directory for the segments of 4 GiB of WAL.
     pub(crate) fn wal_directory(&self, timeline: TimelineId, log: u64) -> String {
         format!("{self}/wal/{:08X}/{log:08X}", timeline.0)
     }
 
-    /// By name.
+    /// The key of the segment with the file name `name`.
     pub(crate) fn segment_key(&self, name: &str) -> String {
         let part = |range: std::ops::Range<usize>| name.get(range).unwrap_or_default();
         format!("{self}/wal/{}/{}/{name}", part(0..8), part(8..16))
@@ -104,17 +104,17 @@ impl Line {
         format!("{self}/labels/{name}")
     }
 
-    /// Two nodes may rightly differ in it, so each keeps its own.
+    /// The key of a partial segment. Its content can legitimately differ between nodes, so each node has its own.
     pub(crate) fn partial(&self, name: &str, node: &str, hash: &str) -> String {
         format!("{self}/partial/{name}/{node}-{}", short(hash))
     }
 
-    /// WAL beyond the point where the cluster left its timeline.
+    /// The key of a segment past the point where the cluster left its timeline.
     pub(crate) fn diverged(&self, name: &str, node: &str, hash: &str) -> String {
         format!("{self}/diverged/{node}/{name}-{}", short(hash))
     }
 
-    /// What differs from what is there already.
+    /// The key for content that is damaged or conflicts with an existing object.
     pub(crate) fn quarantine(&self, name: &str, node: &str, hash: &str) -> String {
         format!("{self}/quarantine/{node}/{name}-{}", short(hash))
     }
@@ -131,7 +131,7 @@ impl Line {
         format!("{self}/expiring/beside")
     }
 
-    /// Says that something beside the backups is to go.
+    /// The key of the marker that schedules an auxiliary item for deletion.
     pub(crate) fn beside_mark(&self, name: &str) -> String {
         format!("{self}/expiring/beside/{name}")
     }
@@ -140,7 +140,7 @@ impl Line {
         format!("{self}/mended")
     }
 
-    /// Which content came in place of the damaged object `key`.
+    /// The key of the record of which content replaced the damaged object `key`.
     pub(crate) fn mended(&self, key: &str) -> String {
         let of_line = format!("{self}/");
         format!("{self}/mended/{}", key.strip_prefix(&of_line).unwrap_or(key))
@@ -162,7 +162,7 @@ impl Line {
         format!("{self}/backups/{id}/parts/{number:06}")
     }
 
-    /// The block index of a part.
+    /// The key of a part's block index.
     pub(crate) fn index(&self, id: &str, number: usize) -> String {
         format!("{self}/backups/{id}/index/{number:06}")
     }
@@ -171,7 +171,7 @@ impl Line {
         format!("{self}/backups/{id}/files")
     }
 
-    /// Everything of a backup.
+    /// The directory with all objects of a backup.
     pub(crate) fn backup_folder(&self, id: &str) -> String {
         format!("{self}/backups/{id}")
     }
@@ -192,7 +192,7 @@ impl Line {
         format!("{self}/expiring/backups")
     }
 
-    /// Says that a backup is to go.
+    /// The key of the marker that schedules a backup for deletion.
     pub(crate) fn tombstone(&self, backup: &str) -> String {
         format!("{self}/expiring/backups/{backup}")
     }
@@ -201,7 +201,7 @@ impl Line {
         format!("{self}/expiring/begun")
     }
 
-    /// Says that a backup is going, and cannot be kept any more.
+    /// The key of the marker that a backup's deletion has begun. The backup can no longer be pinned.
     pub(crate) fn sweep(&self, backup: &str) -> String {
         format!("{self}/expiring/begun/{backup}")
     }
@@ -214,7 +214,7 @@ impl Line {
         format!("{self}/expiring/wal/{name}")
     }
 
-    /// What WAL was deleted.
+    /// The directory for records of WAL that retention has deleted.
     pub(crate) fn expired(&self) -> String {
         format!("{self}/expired")
     }
@@ -227,7 +227,7 @@ impl Line {
         format!("{self}/given-up")
     }
 
-    /// What WAL a node has let go of.
+    /// The key of a record of WAL that a node discarded.
     pub(crate) fn given_up_as(&self, name: &str) -> String {
         format!("{self}/given-up/{name}")
     }
@@ -252,7 +252,7 @@ impl Line {
         format!("{self}/drills/{id}")
     }
 
-    /// Names the incarnation that replaced this one.
+    /// The key of the object that names the incarnation that replaced this one.
     pub(crate) fn successor(&self) -> String {
         format!("{self}/successor")
     }
@@ -266,7 +266,7 @@ impl Line {
         format!("{self}/owners")
     }
 
-    /// Who archives into this line; the highest number counts.
+    /// The key of a record of which cluster owns this incarnation. The highest number is current.
     pub(crate) fn owner(&self, number: u64) -> String {
         format!("{self}/owners/{number:06}")
     }

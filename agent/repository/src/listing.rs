@@ -10,13 +10,14 @@ use agent_core::pg::TimelineId;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeSet, VecDeque};
 
-/// Requests that are sent at once.
+/// The number of concurrent requests.
 pub(crate) const CONCURRENCY: usize = 8;
 
-/// The timelines and notes of `line`, and the segments in the directories that hold the WAL of `backup`.
+/// Returns an inventory with the histories and deletion records of an incarnation, and only the WAL directories that
+/// `backup` needs.
 ///
 /// # Errors
-/// The store does not list, or a history cannot be read.
+/// Fails if the listing fails or a history file cannot be read.
 pub async fn inventory_for(
     repository: &Repository,
     line: &Line,
@@ -28,9 +29,6 @@ pub async fn inventory_for(
 }
 
 /// Like [`inventory_for`], for several backups.
-///
-/// # Errors
-/// The store does not list, or a history cannot be read.
 pub async fn inventory_for_all(
     repository: &Repository,
     line: &Line,
@@ -50,10 +48,7 @@ pub async fn inventory_for_all(
     Ok(found)
 }
 
-/// Like [`inventory_for`], with all later WAL.
-///
-/// # Errors
-/// The store does not list, or a history cannot be read.
+/// Like [`inventory_for`], but includes all later WAL.
 pub async fn inventory_from(
     repository: &Repository,
     line: &Line,
@@ -93,7 +88,7 @@ async fn directories(repository: &Repository, line: &Line) -> Result<Vec<Directo
         .await
 }
 
-/// The WAL directories that an inventory has left out.
+/// The WAL directories that a partial inventory has not listed.
 #[derive(Debug, Default)]
 pub(crate) struct Unlisted(BTreeSet<Directory>);
 
@@ -109,7 +104,7 @@ impl Unlisted {
         }
         let mut unlisted: BTreeSet<Directory> = directories(repository, line).await?.into_iter().collect();
         let mut found = inventory_for_all(repository, line, backups).await?;
-        // A file system keeps empty directories.
+        // A file system keeps empty directories, so search backward until one has segments.
         let mut ended = None;
         for (timeline, log) in unlisted.clone().into_iter().rev() {
             if ended != Some(timeline) {
@@ -149,21 +144,22 @@ impl Unlisted {
     }
 }
 
-/// Repeated searches for gaps in one repository. A directory that was complete is listed again only in its turn.
+/// The state of repeated gap searches in one repository. Directories that were found complete are cached, and only a
+/// few are listed again in each search.
 #[derive(Debug, Default)]
 pub struct GapSearch {
-    /// In the order in which they were last listed.
+    /// The complete directories, in the order in which they were last listed.
     complete: VecDeque<Directory>,
 }
 
 impl GapSearch {
-    /// Complete directories that each search lists again.
+    /// The number of complete directories that each search lists again.
     const REFRESHED: usize = 64;
 
-    /// Which segments exist. Their sizes and times are not all known.
+    /// Returns an inventory of all segments. It does not have every segment's size and time.
     ///
     /// # Errors
-    /// The store does not list, or a history cannot be read.
+    /// Fails if the listing fails or a history file cannot be read.
     pub async fn inventory(
         &mut self,
         repository: &Repository,
@@ -195,10 +191,7 @@ impl GapSearch {
 }
 
 impl Inventory {
-    /// Adds what [`Catalogue::lacks`] looks at.
-    ///
-    /// # Errors
-    /// The store does not list.
+    /// Adds the segments that [`Catalogue::lacks`] checks for `backup`.
     pub async fn add_segments_of(
         &mut self,
         repository: &Repository,

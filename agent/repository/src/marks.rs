@@ -1,4 +1,4 @@
-//! Small things that lie beside the backups: what keeps one, and what proves it.
+//! Pins and successful restore drills, both of which make retention keep a backup.
 
 use crate::cipher::random_name;
 use crate::envelope::Kind;
@@ -7,32 +7,32 @@ use crate::layout::Line;
 use crate::repository::Repository;
 use serde::{Deserialize, Serialize};
 
-/// Keeps a backup, whatever the policy says.
+/// Exempts a backup from the retention policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pin {
     pub backup: String,
-    /// ms since 1970; without it, until it is taken away.
+    /// When the pin expires, in Unix milliseconds. `None` keeps it until it is removed.
     pub until_ms: Option<i64>,
-    /// A legal hold: it has no end, and is only taken away by name.
+    /// Whether this is a legal hold, which never expires and must be removed explicitly.
     pub hold: bool,
-    /// For people.
+    /// A human-readable reason.
     #[serde(default)]
     pub reason: String,
-    /// By the wall clock of whoever set it, ms since 1970.
+    /// When the pin was created, in Unix milliseconds by its creator's wall clock.
     pub at_ms: i64,
 }
 
-/// A backup was restored, and what came out was right.
+/// States that a drill restored a backup successfully.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Proof {
     pub backup: String,
-    /// When the restore began, ms since 1970.
+    /// When the drill began, in Unix milliseconds.
     pub at_ms: i64,
-    /// The node that restored it.
+    /// The node that ran the drill.
     pub node: String,
 }
 
-/// What of a drill's evidence counts here.
+/// The fields of a drill result that retention uses.
 #[derive(Deserialize)]
 pub(crate) struct Drill {
     succeeded: bool,
@@ -44,19 +44,19 @@ pub(crate) struct Drill {
     began_unix_ms: i64,
 }
 
-/// Every pin of a line; those that are over as well.
+/// Lists the pins of an incarnation, including expired ones.
 ///
 /// # Errors
-/// The store does not list, or one is damaged.
+/// Fails if the listing fails or a pin is damaged.
 pub async fn pins(repository: &Repository, line: &Line) -> Result<Vec<Pin>, Error> {
     let found = repository.read_all(&line.pins()).await?;
     Ok(found.into_iter().map(|(_, pin)| pin).collect())
 }
 
-/// The proofs of a line: the drills that succeeded.
+/// Lists the successful drills of an incarnation.
 ///
 /// # Errors
-/// The store does not list, or one is damaged.
+/// Fails if the listing fails or a drill result is damaged.
 pub async fn proofs(repository: &Repository, line: &Line) -> Result<Vec<Proof>, Error> {
     let succeeded = drills(repository, line)
         .await?
@@ -71,15 +71,15 @@ pub async fn proofs(repository: &Repository, line: &Line) -> Result<Vec<Proof>, 
         .collect())
 }
 
-/// What each drill found, by the name of its object.
+/// Returns each drill result with its object key.
 pub(crate) async fn drills(repository: &Repository, line: &Line) -> Result<Vec<(String, Drill)>, Error> {
     repository.read_all(&line.drills()).await
 }
 
-/// Keeps a backup from now on.
+/// Pins a backup.
 ///
 /// # Errors
-/// There is no such finished backup, it is being deleted already, or the pin could not be written.
+/// Fails if no such finished backup exists, its deletion has begun, or the pin cannot be written.
 pub async fn pin(repository: &Repository, line: &Line, pin: &Pin) -> Result<(), Error> {
     let refused = |why: &str| Error::Refused {
         name: format!("could not pin backup \"{}\"", pin.backup),
@@ -98,7 +98,7 @@ pub async fn pin(repository: &Repository, line: &Line, pin: &Pin) -> Result<(), 
     repository
         .create_json(key.clone(), Kind::Pin, &pin.backup, pin)
         .await?;
-    // Whoever deletes says so before it looks for pins: one of the two sees the other.
+    // Retention creates its marker before it checks for pins, so at least one of the two sees the other.
     let begun = repository.exists(&line.sweep(&pin.backup)).await?;
     if begun || !there().await? {
         repository.delete(&key).await?;
@@ -107,10 +107,7 @@ pub async fn pin(repository: &Repository, line: &Line, pin: &Pin) -> Result<(), 
     Ok(())
 }
 
-/// Takes the pins of a backup away, or, with `hold`, its legal holds. Gives how many there were.
-///
-/// # Errors
-/// The store does not list or delete.
+/// Removes the ordinary pins of a backup, or its legal holds if `hold` is set. Returns the number removed.
 pub async fn unpin(repository: &Repository, line: &Line, backup: &str, hold: bool) -> Result<usize, Error> {
     let mut taken = 0;
     let all: Vec<(String, Pin)> = repository.read_all(&line.pin(backup, "")).await?;

@@ -1,18 +1,17 @@
-//! A damaged object under the name of a file that its server still has.
+//! Repairs a damaged WAL object from a node that still has the file.
 //!
-//! As long as it lies there nobody can archive that file, and no restore gets past it. Whoever brings the file puts it right, if
-//! that cannot take anything from anybody:
+//! A damaged object prevents archiving that file, and stops every restore at it. The archiving node replaces the object
+//! if that cannot lose data:
+//! * An intact object, or one in a newer format, is kept unless its WAL records are damaged; see `wal_conflict`.
+//! * If the header is intact and names other content, the object is kept. Two servers wrote under this name, and an
+//!   operator must investigate.
+//! * If the header is intact and names this content, the object is replaced.
+//! * If the header is unreadable, the object is replaced. Its original content is unknowable, and the new file has been
+//!   validated.
 //!
-//! | what lies there | what is done |
-//! |---|---|
-//! | whole, or of a newer format | nothing, unless its WAL records are damaged: see `wal_conflict` |
-//! | its header is whole and names other content | nothing: two servers wrote under this name, and a person has to look |
-//! | its header is whole and names this content | it is put right |
-//! | its header cannot be read | it is put right: nobody can tell any more what it was, and the file has been checked |
-//!
-//! The damaged object goes into quarantine first. Then a mark (`mended/`) is created with the hash of the content that is to come in
-//! its place; the first mark counts for ever, so that of several who come along with different contents only one is let in,
-//! and all who may replace the object replace it by the same. There is no moment at which the name is free.
+//! The damaged object is first copied to quarantine. Then a repair record in `mended/` is created with the hash of the
+//! new content. The first record is final, so concurrent repairs with different content all agree on one. The
+//! replacement is atomic, so the key always exists.
 
 use crate::envelope::{self, Kind, hash};
 use crate::error::Error;
@@ -23,25 +22,25 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// What every object begins with, of whichever format.
+/// The prefix of every object, in any format version.
 const OBJECT: &[u8] = b"pgctl-object ";
 const OF_THIS_FORMAT: &[u8] = b"pgctl-object 1 ";
 
-/// Which content may come in place of a damaged object.
+/// Records which content may replace a damaged object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Mended {
     hash: String,
-    /// Who brought it.
+    /// The node that supplied the content.
     node: String,
 }
 
-/// What lies there.
+/// The condition of a stored object.
 #[derive(Debug, PartialEq, Eq)]
 enum Found {
-    /// As far as can be told without reading the content.
+    /// Intact, judging by its header and length.
     Whole,
     Damaged,
-    /// Damaged, and of other content.
+    /// Damaged, and its header has this hash, which differs from the file's.
     Other(String),
 }
 
@@ -57,20 +56,20 @@ fn judge(object: &[u8], file: &WalFileContent) -> Found {
     }
 }
 
-/// What became of it.
+/// The outcome of a repair attempt.
 pub(crate) enum Mending {
     Done(Stored),
-    /// Nothing is to be done here.
+    /// The object is intact or missing.
     LetBe,
-    /// The content with this hash lies there, or is to come.
+    /// Different content with this hash is stored, or has been chosen as the replacement.
     Other(String),
 }
 
 impl Repository {
-    /// Puts `file` in place of the object `key`, if that one is damaged.
+    /// Replaces the object `key` with `file` if the object is damaged.
     ///
     /// # Errors
-    /// The store does not answer, or what lies there changes meanwhile: nothing is lost, and it can be tried again.
+    /// Fails if the store is unavailable or the object changes meanwhile. No data is lost, and the call can be retried.
     pub(crate) async fn put_right(
         &self,
         key: &str,
@@ -108,7 +107,7 @@ impl Repository {
         if first.hash != ours.hash {
             return Ok(Mending::Other(first.hash));
         }
-        // What was read once may have been damaged on the way.
+        // Read the object again, because the first read may have been corrupted in transit.
         if self.store.get(key).await?.as_ref() != Some(&damaged) {
             return Err(self.damaged(key, "object changed during the repair"));
         }
@@ -121,7 +120,7 @@ impl Repository {
     }
 }
 
-/// Keeps what is damaged, for whoever wants to know why.
+/// Saves a damaged object in quarantine for later diagnosis.
 pub(crate) async fn set_aside(
     repository: &Repository,
     line: &Line,
@@ -175,7 +174,7 @@ mod tests {
         Repository::over(store).await.expect("opens")
     }
 
-    /// A store with the file's object, and the object.
+    /// Returns a store in which `file` is archived, and the object's bytes.
     async fn with_object(file: &WalFileContent) -> (Arc<InMemory>, Bytes) {
         let inner = Arc::new(InMemory::new());
         let repository = open(Arc::clone(&inner) as Arc<dyn ObjectStore>).await;
@@ -230,7 +229,7 @@ mod tests {
             if mended {
                 assert!(matches!(put, Ok(Stored::Mended(_))), "{what}: {put:?}");
                 assert_eq!(there.expect("whole").header.hash, ours.hash(), "{what}");
-                assert_eq!(quarantined(&inner).await, 1, "{what}: what lay there is kept");
+                assert_eq!(quarantined(&inner).await, 1, "{what}: the damaged object is quarantined");
                 let again = repository.put_wal(&ours, &source("n1")).await;
                 assert_eq!(again.expect("is there"), Stored::Already, "{what}");
             } else {
@@ -246,7 +245,7 @@ mod tests {
         let (mut first, mut second) = (0, 0);
         for seed in 0..150 {
             let (inner, whole) = with_object(&file(1)).await;
-            // Nobody can tell what it was.
+            // Without its header, the object's original content is unknown.
             put_object(&inner, whole.slice(40..)).await;
             let one = open(FaultyStore::shuffled(&inner, 2 * seed)).await;
             let two = open(FaultyStore::shuffled(&inner, 2 * seed + 77_777)).await;
@@ -259,7 +258,7 @@ mod tests {
                 three.put_wal(&c, &from_three)
             );
             let what = format!("seed {seed}: {put_a:?} {put_b:?} {put_c:?}");
-            // Whoever came at a bad moment asks again.
+            // A writer that lost a race retries.
             let put_a = settled(&one, &a, &from_one, put_a).await;
             let put_b = settled(&two, &a, &from_two, put_b).await;
             let put_c = settled(&three, &c, &from_three, put_c).await;
@@ -271,10 +270,10 @@ mod tests {
             first += u32::from(put_a);
             second += u32::from(put_c);
         }
-        assert!(first > 5 && second > 5, "{first} {second}: they never met");
+        assert!(first > 5 && second > 5, "{first} {second}: the race was not exercised");
     }
 
-    /// Whether it is archived at last.
+    /// Retries a put that reported damage, and returns whether the file is archived.
     async fn settled(
         repository: &Repository,
         file: &WalFileContent,
@@ -306,7 +305,7 @@ mod tests {
                 repository
                     .put_wal(&ours, &source("n2"))
                     .await
-                    .expect("the next one puts it right");
+                    .expect("the next writer repairs the object");
                 let there = repository.get_wal(&source("n1").line, ours.name).await;
                 assert_eq!(there.expect("whole").header.hash, ours.hash());
                 assert!(quarantined(&inner).await >= 1);
@@ -316,6 +315,6 @@ mod tests {
                 broken_off += 1;
             }
         }
-        assert!(broken_off > 10, "{broken_off} places to be killed at");
+        assert!(broken_off > 10, "only {broken_off} crash points");
     }
 }

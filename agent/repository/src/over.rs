@@ -1,6 +1,6 @@
-//! Restoring over a data directory that is there: what is right already is not written again.
+//! Delta restore: restores over an existing data directory without rewriting the data that already matches.
 //!
-//! Files are compared by content; sizes, times and names prove nothing.
+//! Files are compared by content, because sizes, timestamps and names prove nothing.
 
 use crate::tablespaces::{self, Placed};
 use agent_core::pg::SystemId;
@@ -11,15 +11,15 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 pub(crate) const CONTROL_FILE: &str = "global/pg_control";
-/// Under this name the new control file waits until everything else is in place.
+/// The temporary name of the new control file until everything else is restored.
 pub(crate) const NEXT_CONTROL_FILE: &str = "global/pg_control.pgctl";
-/// Says whose data they were while there is no control file.
+/// Marks an unfinished restore, and holds the system identifier while there is no control file.
 pub(crate) const MARK: &str = "pgctl.restoring";
 
-/// A file that is there, and what it shall be.
+/// An existing file that is being restored. It is overwritten only from the first difference on.
 pub(crate) struct Compared {
     file: File,
-    /// Up to here it is as it shall be.
+    /// The file has the restored content up to this offset.
     at: u64,
     differs: bool,
     kept: u64,
@@ -56,7 +56,7 @@ impl Compared {
         Ok(())
     }
 
-    /// Cuts off what it had beyond its end. Gives how many bytes were kept.
+    /// Truncates any excess old content. Returns the number of bytes that were kept.
     pub(crate) fn finish(self) -> io::Result<u64> {
         if self.file.metadata()?.len() > self.at {
             self.file.set_len(self.at)?;
@@ -76,7 +76,8 @@ fn read_up_to(file: &mut File, into: &mut [u8]) -> io::Result<usize> {
     Ok(length)
 }
 
-/// Makes sure that it is a data directory of `system_id` that nobody uses, and that nobody can start it until it is whole.
+/// Checks that `into` is an unused data directory with the identifier `system_id`. Then locks it and removes its
+/// control file, so that no server can start on it until the restore is complete.
 pub(crate) fn prepare(into: &Path, system_id: SystemId, places: &[Placed]) -> Result<Flock<File>, String> {
     let failed = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
     if let Some(pid) = user_of(into) {
@@ -118,7 +119,7 @@ pub(crate) fn prepare(into: &Path, system_id: SystemId, places: &[Placed]) -> Re
         // Otherwise a power loss could leave the old control file with new pages.
         Ok(()) => flush_directory(control.parent().unwrap_or(into))?,
     }
-    // The directories that they point to may belong to another server, and stay as they are.
+    // Remove only the links. Their targets may belong to another server.
     for (link, _) in tablespace_links(into) {
         if !places
             .iter()
@@ -130,7 +131,7 @@ pub(crate) fn prepare(into: &Path, system_id: SystemId, places: &[Placed]) -> Re
     Ok(lock)
 }
 
-/// Marks the directory as an unfinished restore. The lock keeps a second restore out.
+/// Marks the directory as an unfinished restore. The returned lock excludes concurrent restores.
 pub(crate) fn begin(into: &Path, system_id: SystemId) -> Result<Flock<File>, String> {
     let mark = into.join(MARK);
     let failed = |error: io::Error| format!("could not write file \"{}\": {error}", mark.display());
@@ -176,7 +177,7 @@ pub(crate) fn is_linked(into: &Path, place: &Placed) -> bool {
     target.is_ok_and(|target| place.to.canonicalize().is_ok_and(|to| to == target))
 }
 
-/// Each link in `pg_tblspc`, with its target if that exists.
+/// Returns each link in `pg_tblspc`, with its target if that exists.
 fn tablespace_links(data_dir: &Path) -> Vec<(PathBuf, Option<PathBuf>)> {
     let entries = fs::read_dir(data_dir.join(tablespaces::FOLDER))
         .into_iter()
@@ -213,11 +214,11 @@ fn check_tablespaces(into: &Path, places: &[Placed]) -> Result<(), String> {
     Ok(())
 }
 
-/// Everything is in place but the control file: it comes once all of it is on the disk, so that a power cut leaves no
-/// server that starts with less.
+/// Flushes all restored files, then renames the control file into place. After a power loss, a server therefore cannot
+/// start on incomplete data.
 pub(crate) fn finish(into: &Path, places: &[Placed]) -> Result<(), String> {
     let flushed = |path: &Path| format!("could not flush \"{}\"", path.display());
-    // A tablespace may be on a file system of its own; one that has nothing to write is flushed at once.
+    // A tablespace may be on a separate file system. Flushing a file system again is cheap.
     for place in std::iter::once(into).chain(places.iter().map(|place| place.to.as_path())) {
         os_account::open(place)
             .and_then(|folder| Ok(nix::unistd::syncfs(folder)?))
@@ -230,13 +231,13 @@ pub(crate) fn finish(into: &Path, places: &[Placed]) -> Result<(), String> {
     os_account::remove_file(into.join(MARK)).map_err(|error| format!("{MARK}: {error}"))
 }
 
-/// Server processes work in their data directory.
+/// Returns a process that uses the data directory. PostgreSQL processes have it as their working directory.
 fn user_of(into: &Path) -> Option<i32> {
     let into = into.canonicalize().ok()?;
     process_in(|cwd| cwd == into)
 }
 
-/// Another process whose working directory satisfies `wanted`.
+/// Returns another process whose working directory satisfies `wanted`.
 fn process_in(wanted: impl Fn(&Path) -> bool) -> Option<i32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
@@ -246,7 +247,8 @@ fn process_in(wanted: impl Fn(&Path) -> bool) -> Option<i32> {
     })
 }
 
-/// Nothing is written or removed outside of the directory, except through the links in `allowed`.
+/// Rejects symbolic links, except directly in `allowed`, so that the restore cannot write or remove files outside the
+/// directory.
 fn no_links(folder: &Path, allowed: &Path) -> Result<(), String> {
     let failed = |error: io::Error| format!("{}: {error}", folder.display());
     for entry in fs::read_dir(folder).map_err(failed)? {
@@ -332,8 +334,8 @@ mod tests {
         assert!(refused("a link").contains("is a symbolic link"));
         fs::remove_file(into.join("pg_wal")).expect("removed");
         prepare(&into, SystemId(7), &[]).expect("taken");
-        assert!(!into.join(CONTROL_FILE).exists(), "it cannot be started half way");
-        prepare(&into, SystemId(7), &[]).expect("and again, after it was broken off");
-        prepare(&into, SystemId(8), &[]).expect_err("it is still the other one's");
+        assert!(!into.join(CONTROL_FILE).exists(), "an unfinished restore must not be startable");
+        prepare(&into, SystemId(7), &[]).expect("an interrupted restore resumes");
+        prepare(&into, SystemId(8), &[]).expect_err("the marker has another system identifier");
     }
 }

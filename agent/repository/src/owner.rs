@@ -1,5 +1,5 @@
-//! Whose line it is. A copy of a database that was restored beside its source has the same number and, founded as a cluster
-//! of its own, could have the same name: it must not archive into what the source archives.
+//! Records which cluster owns an incarnation. A restored copy has the same system identifier as its source, and may be
+//! bootstrapped under the same cluster name. It must not archive into the source's incarnation.
 
 use crate::envelope::Kind;
 use crate::error::Error;
@@ -10,19 +10,19 @@ use crate::succession::successors;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::Ordering;
 
-/// A cluster of agents that writes into a line.
+/// A pgctl cluster that archives into an incarnation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
-    /// The cluster's own id, which it got when it was founded.
+    /// The ID that the cluster received at bootstrap.
     pub cluster_id: String,
-    /// Since when, ms since 1970.
+    /// When the ownership began, in Unix milliseconds.
     pub at_ms: i64,
 }
 
-/// The newest owner of a line, and its number.
+/// Returns the current owner of an incarnation, with the number of its record.
 ///
 /// # Errors
-/// The store does not list, or the entry is damaged.
+/// Fails if the listing fails or a record is damaged.
 pub async fn owner(repository: &Repository, line: &Line) -> Result<Option<(u64, Owner)>, Error> {
     let found = repository.read_all::<Owner>(&line.owners()).await?;
     let numbered = found.into_iter().filter_map(|(key, owner)| {
@@ -32,10 +32,10 @@ pub async fn owner(repository: &Repository, line: &Line) -> Result<Option<(u64, 
     Ok(numbered.max_by_key(|(number, _)| *number))
 }
 
-/// Makes sure that the line is `owner`'s: the first one that asks has it.
+/// Ensures that the cluster `claims` owns the incarnation. The first cluster to claim it becomes the owner.
 ///
 /// # Errors
-/// It is another cluster's, or the store cannot be read or written.
+/// Fails if another cluster owns it, or the store cannot be read or written.
 pub async fn claim(repository: &Repository, line: &Line, claims: &Owner) -> Result<(), Error> {
     if let Some((_, found)) = owner(repository, line).await? {
         return judge(repository, line, claims, &found);
@@ -102,10 +102,11 @@ impl Repository {
     }
 }
 
-/// Gives the line to another cluster: its owner until now is gone for good. False if it has it already.
+/// Transfers the incarnation to another cluster, for use when its owner is permanently gone. Returns `false` if that
+/// cluster already owns it.
 ///
 /// # Errors
-/// The line is not there, somebody else takes it at the same moment, or the store cannot be read or written.
+/// Fails on a concurrent takeover, or if the store cannot be read or written.
 pub async fn take_over(repository: &Repository, line: &Line, by: &Owner) -> Result<bool, Error> {
     let last = owner(repository, line).await?;
     if last
@@ -172,11 +173,11 @@ mod tests {
             .expect("a repository");
         let line = Line::new("prod", SystemId(7));
         let other_line = Line::new("copy", SystemId(7));
-        claim(&repository, &line, &of("a")).await.expect("nobody has it");
-        claim(&repository, &line, &of("a")).await.expect("it is its own");
+        claim(&repository, &line, &of("a")).await.expect("the incarnation is unowned");
+        claim(&repository, &line, &of("a")).await.expect("the owner can claim again");
         let refused = claim(&repository, &line, &of("b"))
             .await
-            .expect_err("it is another's");
+            .expect_err("another cluster owns it");
         let said = refused.to_string();
         assert!(
             said.contains("cluster.name") && said.contains("take-over"),
@@ -184,19 +185,19 @@ mod tests {
         );
         claim(&repository, &other_line, &of("b"))
             .await
-            .expect("under another name it may");
+            .expect("another cluster name is a separate incarnation");
         assert!(take_over(&repository, &line, &of("b")).await.expect("taken"));
         assert!(
             !take_over(&repository, &line, &of("b"))
                 .await
-                .expect("it has it already")
+                .expect("already the owner")
         );
         claim(&repository, &line, &of("b"))
             .await
-            .expect("it is its own now");
+            .expect("the new owner can claim");
         claim(&repository, &line, &of("a"))
             .await
-            .expect_err("the old owner is back");
+            .expect_err("the old owner is rejected");
         assert_eq!(
             owner(&repository, &line)
                 .await

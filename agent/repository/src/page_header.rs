@@ -1,4 +1,4 @@
-//! Whether a segment is what its name says: by the header of its first page.
+//! Checks that a WAL segment matches its file name, using the header of its first page.
 
 use crate::error::Error;
 use crate::wal_name::Segment;
@@ -10,19 +10,19 @@ const HEADER_BYTES: usize = 40;
 /// The smallest WAL page size that PostgreSQL can be built with.
 const SMALLEST_PAGE: usize = 1024;
 
-/// What a segment's first page says.
+/// The fields of a segment's long page header that identify its cluster and size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentFacts {
     pub system_id: SystemId,
-    /// Bytes of each segment.
+    /// The WAL segment size.
     pub segment_bytes: u64,
 }
 
-/// Refuses what is not the segment of that name, whole, of that database cluster: files of another cluster, recycled
-/// files that were not written yet, and files that were cut off.
+/// Checks that `content` is the complete segment `segment` of the database cluster `system_id`. Rejects files of other
+/// clusters, recycled files that have not been written yet, and truncated files.
 ///
 /// # Errors
-/// [`Error::Refused`] with what is wrong.
+/// Returns [`Error::Refused`] with the reason.
 pub fn check_segment(segment: Segment, system_id: SystemId, content: &[u8]) -> Result<SegmentFacts, Error> {
     let facts = read(segment, content).map_err(|why| refused(segment, why))?;
     if facts.system_id != system_id {
@@ -100,7 +100,7 @@ pub(crate) mod tests {
 
     pub(crate) const MIB: u64 = 1 << 20;
 
-    /// A segment of 1 MiB with `fill` in it.
+    /// Returns a 1 MiB segment filled with `fill`.
     pub(crate) fn segment_file(segment: Segment, system_id: u64, fill: u8) -> Vec<u8> {
         let mut content = vec![fill; 1 << 20];
         content[0..2].copy_from_slice(&0xD110_u16.to_le_bytes());
@@ -132,7 +132,7 @@ pub(crate) mod tests {
         };
         assert!(
             check_segment(segment, ours, &copied).is_ok(),
-            "begun by a copy of its parent's"
+            "the first page may be copied from the parent timeline"
         );
         let with = |at: usize, byte: u8| {
             let mut bad = good.clone();

@@ -12,15 +12,15 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 
-/// Ranges of one part that are requested concurrently.
+/// The number of ranges of one part that are requested concurrently.
 const CONCURRENCY: usize = 8;
 
-/// Stored bytes of a part.
+/// The fetched bytes of a part, still compressed and encrypted.
 pub(crate) struct Fetched {
     header: Header,
     header_line: Bytes,
     key: Option<Secret>,
-    /// By their position in the payload.
+    /// The fetched ranges, each with its offset in the payload.
     pieces: Vec<(u64, Bytes)>,
 }
 
@@ -87,7 +87,8 @@ fn merged(ranges: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
     all
 }
 
-/// Where each frame starts in the compressed content, and where the last one ends. `None` if it has no frames.
+/// Returns the offset of each frame in the compressed content, and the end of the last. Returns `None` if the content
+/// has no frames.
 fn frame_offsets(header: &Header) -> Option<Vec<u64>> {
     let count = header.bytes.div_ceil(FRAME as u64);
     match header.codec {
@@ -120,7 +121,7 @@ fn stored_ranges(header: &Header, frames: &[Range<u64>]) -> Vec<Range<u64>> {
 }
 
 impl Fetched {
-    /// Decrypts. An error describes damage.
+    /// Decrypts the fetched ranges. An error describes damage in the part.
     pub(crate) fn open(self) -> Result<PartReader, String> {
         let Fetched {
             header,
@@ -156,7 +157,7 @@ impl Fetched {
 
 pub(crate) struct PartReader {
     header: Header,
-    /// By their position in the compressed content.
+    /// The decrypted ranges, each with its offset in the compressed content.
     pieces: Vec<(u64, Bytes)>,
     offsets: Option<Vec<u64>>,
     /// The position of `content` in the part.
@@ -166,7 +167,7 @@ pub(crate) struct PartReader {
 }
 
 impl PartReader {
-    /// `range` must be within one of those that were fetched. An error describes damage.
+    /// Returns the content of `range`, which must be within a fetched range. An error describes damage in the part.
     pub(crate) fn read(&mut self, range: Range<u64>) -> Result<&[u8], String> {
         let truncated = || "object is truncated".to_owned();
         if let Some(offsets) = &self.offsets {

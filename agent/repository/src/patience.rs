@@ -1,8 +1,8 @@
-//! A directory on a file system that hangs (a network mount whose server is gone).
+//! Timeouts for a directory repository whose file system can hang, such as a network mount with an unreachable server.
 //!
-//! A call into it keeps its thread until the file system comes back, whoever waited for it. So only a few are let in, and
-//! once one is overdue the next are refused at once, with the reason, until it returns: threads are left for the other
-//! repositories, and nobody waits a minute for what is known.
+//! A blocked call occupies its thread until the file system recovers, even after the caller has timed out. So only a
+//! few concurrent calls are allowed, and while one is overdue, new calls fail immediately. This leaves threads for the
+//! other repositories, and spares callers a long wait for a known failure.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -12,22 +12,22 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 
-/// How many calls into one directory may be under way at once: so many threads it can keep.
+/// The maximum number of concurrent calls into one directory, and so of threads that it can block.
 pub(crate) const CALLS: usize = 4;
 
-/// Directories of which a first look has not come back in time.
+/// The directories whose initial probe has timed out and is still blocked.
 static OVERDUE: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
-/// Why a call was not answered.
+/// The reason why a call has no result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Impatient {
-    /// It took too long; it may still have its effect.
+    /// The call timed out. It may still take effect.
     Late,
-    /// It was not begun: so many earlier ones have not come back.
+    /// The call was not started, because this many earlier calls are blocked.
     Hangs(usize),
 }
 
-/// The calls into one directory.
+/// Limits the concurrent calls into one directory, and tracks the overdue ones.
 #[derive(Debug, Clone)]
 pub(crate) struct Patience {
     places: Arc<Semaphore>,
@@ -42,23 +42,25 @@ impl Patience {
         }
     }
 
-    /// Does `work` and waits for it at most `deadline`. What is late goes on by itself, and keeps its place.
+    /// Runs `work` and waits for it for at most `deadline`. After a timeout, the work continues in the background and
+    /// keeps its permit.
     pub(crate) async fn wait<T: Send + 'static>(
         &self,
         deadline: Duration,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, Impatient> {
         self.look()?;
-        // The task waits for the permit. A caller that is not being polled, as in a buffered stream, would keep it unused.
+        // The spawned task acquires the permit. A caller that is not being polled, as in a buffered stream, would hold
+        // it without using it.
         let (mut started, has_started) = oneshot::channel();
         let calls = self.clone();
         let mut working = tokio::spawn(async move {
-            // Kept for as long as the call keeps its thread.
+            // Hold the permit for as long as the call occupies a thread.
             let _place = tokio::select! {
                 place = calls.places.acquire() => place,
                 () = started.closed() => return None,
             };
-            // One of the calls that it waited for may have turned out to hang.
+            // Another call may have become overdue while this one waited for a permit.
             calls.look().ok()?;
             started.send(()).ok()?;
             Some(work.await)
@@ -73,7 +75,7 @@ impl Patience {
                 let overdue = Arc::clone(&self.overdue);
                 overdue.fetch_add(1, Ordering::Relaxed);
                 tokio::spawn(async move {
-                    // Whatever it comes to: nobody waits for it any more.
+                    // The caller has timed out, so the result is discarded.
                     let _ = working.await;
                     overdue.fetch_sub(1, Ordering::Relaxed);
                 });
@@ -90,7 +92,8 @@ impl Patience {
     }
 }
 
-/// Does `look` at a directory on a thread of its own, and waits at most `deadline`. While one is overdue no other is begun.
+/// Runs `look` on a blocking thread, and waits for at most `deadline`. While a probe of `path` is overdue, further
+/// probes fail immediately.
 pub(crate) async fn look_at<T: Send + 'static>(
     path: &Path,
     deadline: Duration,
@@ -151,11 +154,11 @@ mod tests {
             assert_eq!(wait.await.expect("ends"), Err(Impatient::Late));
         }
         let refused = patience.wait(Duration::from_secs(3600), async {}).await;
-        assert_eq!(refused, Err(Impatient::Hangs(CALLS)), "it was waited for");
+        assert_eq!(refused, Err(Impatient::Hangs(CALLS)), "the call must fail immediately");
         for back in hung {
             back.send(()).expect("it waits");
         }
-        // Those that were late have to be noticed first.
+        // Retry until the overdue calls have been seen to return.
         let mut again = patience.wait(SHORT, async { 7 }).await;
         while again.is_err() {
             tokio::time::sleep(Duration::from_millis(5)).await;

@@ -18,7 +18,7 @@ pub(crate) struct Inherited {
 }
 
 impl Inherited {
-    /// Takes them from the repository's marker file, or from the directory if there is none yet.
+    /// Reads the owner and mode from the repository's marker file, or from its directory if there is no marker yet.
     pub(crate) fn of(root: &Path) -> io::Result<Inherited> {
         let model = fs::symlink_metadata(root.join(MARKER)).or_else(|_| fs::metadata(root))?;
         Ok(Inherited {
@@ -36,7 +36,7 @@ impl Inherited {
             .count()
     }
 
-    /// Applies them to the object `key` and its parent directories, except for the first `existing` ones.
+    /// Applies the owner and mode to the object `key` and its parent directories, except for the first `existing` ones.
     pub(crate) fn apply(&self, key: &str, existing: usize) -> io::Result<()> {
         let mut file = File::open(&self.root)?;
         for (depth, name) in key.split('/').enumerate() {

@@ -1,4 +1,5 @@
-//! What a restore would do: which backup, which WAL, and what is in the way. Nothing is touched to find out.
+//! Plans a restore: chooses the backup, the timeline and the WAL to replay, or explains why the target is unreachable.
+//! Planning performs no I/O.
 
 use crate::abandoned::{Ambiguous, TimelineNote};
 use crate::catalogue::{Catalogue, chain, complete};
@@ -8,13 +9,13 @@ use crate::whereabouts::Whereabouts;
 use agent_core::pg::{Lsn, TimelineId};
 use serde::Serialize;
 
-/// How far to recover.
+/// The point at which recovery stops.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Target {
-    /// As far as the archive goes.
+    /// The end of the archive.
     Latest,
-    /// To the end of the backup.
+    /// The end of the backup.
     Immediate,
     /// Microseconds since 1970.
     #[serde(serialize_with = "crate::timestamp::serialize_as_ms")]
@@ -33,7 +34,7 @@ impl Target {
     }
 }
 
-/// What is asked for. `backup` and `timeline` are the operator's choice, where there is one.
+/// A restore request. `backup` and `timeline` are set if the operator has chosen them.
 #[derive(Debug, Clone, Copy)]
 pub struct Wish<'a> {
     pub target: &'a Target,
@@ -41,35 +42,35 @@ pub struct Wish<'a> {
     pub timeline: Option<TimelineId>,
 }
 
-/// What a restore will do.
+/// The backup, timeline and WAL that a restore will use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Plan {
     pub backup: String,
-    /// Where replay begins.
+    /// The LSN at which replay begins.
     #[serde(skip)]
     pub start: Lsn,
     pub target: Target,
-    /// Where the transaction or the restore point is that was asked for, if that was looked for and is archived.
+    /// The LSN of the target transaction or restore point, if it was searched for and found in the archive.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target_at: Option<Lsn>,
     pub timeline: TimelineId,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeline_note: Option<TimelineNote>,
-    /// The WAL that will be asked for, oldest first; the last span is open: it ends where the archive does.
+    /// The WAL to replay, oldest first. The last range is open and ends where the archive does.
     pub spans: Vec<Span>,
-    /// The newest segment that is there without a hole.
+    /// The name of the last segment before any gap.
     pub reach: String,
-    /// Its timeline and number: recovery may not end before it without having reached its target.
+    /// That segment's timeline and number. Recovery must not end before it, except at its target.
     pub reach_at: (TimelineId, u64),
-    /// When that one was archived, ms since 1970.
+    /// When that segment was archived, in Unix milliseconds.
     pub reach_ms: Option<i64>,
-    /// Segments to replay, at most.
+    /// The maximum number of segments to replay.
     pub segments: u64,
-    /// What is missing on this line beyond the reach.
+    /// The gaps in this timeline history after `reach`.
     pub holes: Vec<Hole>,
 }
 
-/// Why there is no plan.
+/// The reason why a restore cannot be planned.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unplannable {
     #[error("repository has no completed backup")]
@@ -131,10 +132,10 @@ pub enum Unplannable {
     Ambiguous(#[from] Ambiguous),
 }
 
-/// Chooses a backup and the WAL to replay. `backup` and `timeline` are the operator's choice, where there is one.
+/// Chooses a backup and the WAL to replay. `backup` and `timeline` override the automatic choice.
 ///
 /// # Errors
-/// Why it cannot be done, and what could be done instead.
+/// Explains why the restore is impossible, and suggests an alternative.
 pub fn plan(
     backups: &[Catalogue],
     inventory: &Inventory,
@@ -150,7 +151,7 @@ pub fn plan(
     plan_to(backups, inventory, &wish, None)
 }
 
-/// The same, once it was looked where the target is.
+/// Like `plan()`, with the target's location from a search of the archived WAL.
 pub(crate) fn plan_to(
     backups: &[Catalogue],
     inventory: &Inventory,
@@ -209,19 +210,19 @@ pub(crate) fn plan_to(
     })
 }
 
-/// Refuses a plan that could only end short of what was asked for.
+/// Rejects a plan whose recovery would end before its target.
 fn check_reach(plan: &Plan, inventory: &Inventory) -> Result<(), Unplannable> {
     let hole = plan.holes.first();
     let through_the_hole = match &plan.target {
         Target::Immediate => false,
-        // "Latest" means all that was archived.
+        // "Latest" includes all archived WAL.
         Target::Latest => true,
-        // One that was not found is somewhere; only the server can tell where.
+        // A target that was not located may be anywhere, so assume that it is after the gap.
         Target::Xid(_) | Target::Name(_) => plan
             .target_at
             .is_none_or(|at| inventory.number_of(at) > plan.reach_at.1),
         Target::Lsn(lsn) => inventory.number_of(*lsn) > plan.reach_at.1,
-        // What was written after the hole began is not before the target for sure.
+        // A time after the last reachable segment was archived may be inside the gap.
         Target::Time(at) => plan.reach_ms.is_none_or(|reach| at / 1_000 > reach),
     };
     if let (Some(hole), true) = (hole, through_the_hole) {
@@ -231,7 +232,7 @@ fn check_reach(plan: &Plan, inventory: &Inventory) -> Result<(), Unplannable> {
             reach: plan.reach.clone(),
         });
     }
-    // The server stops at the first commit after the target, and fails where none comes.
+    // The server stops at the first commit after the target time, and fails if there is none.
     if let (Target::Time(at), Some(until)) = (&plan.target, plan.reach_ms)
         && at / 1_000 > until
     {
@@ -265,7 +266,7 @@ fn choose<'a>(
     if backups.is_empty() {
         return Err(Unplannable::NoBackup);
     }
-    // Nobody gets back by accident what the cluster has given up: a newer backup may be on a line that it has left.
+    // A newer backup may be on an abandoned timeline, which must never be restored by accident.
     let followed = wish.timeline.or(inventory.newest_timeline());
     let on_line = |entry: &&Catalogue| followed.is_none_or(|to| entry.reaches(inventory, to));
     let complete = complete(backups, inventory);
@@ -306,12 +307,12 @@ fn choose<'a>(
         (Target::Xid(_) | Target::Name(_), Some(at)) => {
             newest_before(&|entry| entry.stop <= at, format!("the recovery target at {at}"))
         }
-        // What is nowhere in the archive was written since, if it was written.
+        // A target that is not in the archive can only have been written later.
         _ => newest_before(&|_| true, String::new()),
     }
 }
 
-/// The highest timeline that descends from the backup: the one on which the cluster went on last.
+/// Returns the highest timeline that descends from the backup, which is the one that the cluster used last.
 pub(crate) fn newest_descendant(inventory: &Inventory, backup: &Catalogue) -> TimelineId {
     let newest = inventory
         .histories
@@ -321,9 +322,9 @@ pub(crate) fn newest_descendant(inventory: &Inventory, backup: &Catalogue) -> Ti
     newest.copied().unwrap_or(backup.timeline)
 }
 
-/// The plan along the timeline that its target is on, where that can be told, and not along one that begins later. A server that
-/// ends its recovery before the timeline begins that it was told to follow writes a history in which that one ends before it
-/// begins; whoever follows such a history is given WAL that the cluster has left.
+/// Switches the plan to the timeline that contains its target, if that is known and precedes the planned timeline. If
+/// recovery ends before its target timeline begins, PostgreSQL writes a history in which that timeline ends before it
+/// starts. A server that follows such a history would replay abandoned WAL.
 fn ending_where_it_ends(
     plan: Plan,
     inventory: &Inventory,
@@ -335,7 +336,7 @@ fn ending_where_it_ends(
     let ends_on = match (&plan.target, found) {
         (Target::Immediate, _) => Some((backup.timeline, Lsn(backup.stop.0.saturating_sub(1)))),
         (_, Some(found)) => found.at.map(|at| (found.timeline, at)),
-        // Without a look the segment in which a timeline was left is taken for one of the next.
+        // Without a search, a segment that contains a fork is attributed to the later timeline.
         (Target::Lsn(lsn), None) => switches
             .find(|switch| inventory.number_of(*lsn) < inventory.number_of(switch.end))
             .map(|switch| (switch.timeline, *lsn)),
@@ -364,7 +365,7 @@ fn ending_where_it_ends(
 }
 
 impl Plan {
-    /// The line that is followed, for people.
+    /// Describes the plan's timeline for display.
     #[must_use]
     pub fn line(&self, inventory: &Inventory) -> String {
         match inventory
@@ -377,7 +378,7 @@ impl Plan {
     }
 }
 
-/// What is missing on the line, up to the newest segment of its last timeline.
+/// Returns the gaps in `spans`, up to the newest segment of their last timeline.
 fn beyond(inventory: &Inventory, spans: &[Span]) -> Vec<Hole> {
     let mut holes = Vec::new();
     for span in spans {
@@ -387,7 +388,7 @@ fn beyond(inventory: &Inventory, spans: &[Span]) -> Vec<Hole> {
                 .segments
                 .get(&span.timeline)
                 .and_then(|there| there.last());
-            // Nothing of the newest timeline is archived yet: that is its beginning, not a hole.
+            // The newest timeline has no archived segments yet, which is not a gap.
             let Some(newest) = newest.filter(|newest| **newest >= span.first) else {
                 continue;
             };
@@ -416,7 +417,7 @@ mod tests {
     #[test]
     fn the_newest_backup_before_the_target_is_taken() {
         let inventory = made_of(&[(1, 3..=9), (2, 10..=12)], &[(2, FORK)]);
-        // It goes on where the cluster went on, or ends on the timeline that the target is on.
+        // The plan follows the cluster's newest timeline, or the earlier one that contains the target.
         for (target, backup, timeline, reach) in [
             (Target::Latest, "new", 2, 12),
             (Target::Immediate, "new", 1, 9),
@@ -458,8 +459,8 @@ mod tests {
         let behind = plan(backups, &inventory, &Target::Lsn(Lsn(8 * MIB)), None, None);
         assert_eq!(behind, Err(hole));
         let before =
-            plan(backups, &inventory, &Target::Lsn(Lsn(6 * MIB)), None, None).expect("before the hole");
-        assert_eq!(before.holes.len(), 1, "it is shown all the same");
+            plan(backups, &inventory, &Target::Lsn(Lsn(6 * MIB)), None, None).expect("the target precedes the gap");
+        assert_eq!(before.holes.len(), 1, "the gap is still reported");
         assert!(plan(backups, &inventory, &Target::Immediate, None, None).is_ok());
     }
 
@@ -532,14 +533,15 @@ mod tests {
         };
         assert_eq!(planned(&backups, None), Ok(("new".to_owned(), 2)));
         assert_eq!(planned(&backups, Some(1)), Ok(("left".to_owned(), 1)));
-        let refused = planned(&backups[2..], None).expect_err("there is none on the line");
+        let refused = planned(&backups[2..], None).expect_err("no backup is in the newest timeline's history");
         assert!(refused.to_string().contains("--timeline 1"), "{refused}");
         assert_eq!(planned(&backups[2..], Some(1)), Ok(("left".to_owned(), 1)));
     }
 
     #[test]
     fn a_target_before_a_failover_is_recovered_to_on_the_timeline_that_it_is_on() {
-        // The old primary died in segment 10, which only its successor has archived, as far as it was the same.
+        // The old primary crashed in segment 10. Only the new primary archived that segment, with the WAL up to the
+        // fork.
         let inventory = made_of(&[(1, 3..=9), (2, 10..=12)], &[(2, FORK)]);
         let gone = made_of(&[(1, 3..=8), (2, 10..=12)], &[(2, FORK)]);
         let at = |timeline, at| {

@@ -68,10 +68,7 @@ impl ReadAhead {
         }
     }
 
-    /// Returns the file. An earlier failure to fetch it ahead is ignored.
-    ///
-    /// # Errors
-    /// As [`RecoveryOrder::fetch`].
+    /// Returns the file, prefetched if possible. If the prefetch failed, fetches it again.
     pub async fn fetch(&mut self, name: WalName) -> Result<Option<Fetched>, Error> {
         Ok(self.take(name).await?.map(|(fetched, _)| fetched))
     }
@@ -91,10 +88,7 @@ impl ReadAhead {
         Ok(fetched.map(|fetched| (fetched, None)))
     }
 
-    /// [`ReadAhead::fetch`] and then [`RecoveryOrder::guard`], for the server on the data directory `data`.
-    ///
-    /// # Errors
-    /// As those two.
+    /// Calls [`ReadAhead::fetch`] and then [`RecoveryOrder::guard`], for the server on the data directory `data`.
     pub async fn serve(&mut self, name: WalName, data: &std::path::Path) -> Result<Option<Fetched>, Error> {
         self.scans = true;
         let Some((fetched, scan)) = self.take(name).await? else {

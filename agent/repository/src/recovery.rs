@@ -1,6 +1,7 @@
-//! What a restored server may fetch, and what it must find. The plan of its restore lies in its data directory, so that
-//! "it is not there" is an answer only where the plan allows it: anything else would end the recovery early, and the server
-//! would be promoted without the rest of its WAL.
+//! Serves archived WAL to a restored server according to its recovery plan, which is stored in its data directory.
+//!
+//! Invariant: a file is reported as missing only if the plan allows it. PostgreSQL takes a missing file for the end of
+//! the archive, and would be promoted without the rest of its WAL.
 
 use crate::error::Error;
 use crate::inventory::{Inventory, Span};
@@ -16,7 +17,7 @@ use agent_core::pg::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
-/// In the data directory: the last segment served, and its record that continues in the next one.
+/// A file in the data directory that holds the unfinished last record of the segment served last.
 const OPEN_RECORD: &str = "pgctl.open-record";
 
 /// The expensive part of [`RecoveryOrder::guard`], which depends only on the segment and can be done in advance.
@@ -25,61 +26,62 @@ pub(crate) struct Scan {
     records: Result<Option<OpenRecord>, Damage>,
 }
 
-/// What a recovery goes by.
+/// The part of a restore plan that determines which WAL a recovering server gets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryOrder {
-    /// The id of the repository that it was planned with.
+    /// The ID of the repository that the restore was planned with.
     pub repository_id: String,
     pub cluster: String,
     pub incarnation: String,
     pub segment_bytes: u64,
     /// The timeline to recover along and its ancestors, if their history files were archived.
     pub timelines: Vec<TimelineId>,
-    /// The stretches of WAL to replay, oldest first.
+    /// The WAL ranges to replay, oldest first.
     pub spans: Vec<Span>,
-    /// Everything up to here was there when the plan was made.
+    /// All segments up to this one were archived when the plan was made.
     pub reach: (TimelineId, u64),
-    /// There was WAL beyond the reach, behind a hole.
+    /// Whether there was more WAL after `reach`, beyond a gap.
     pub hole_beyond: bool,
-    /// The segment after the reach, where a later timeline has what it needs of it.
+    /// Set if the segment after `reach` must be taken from a later timeline.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy: Option<LastSegment>,
-    /// What is restored is thrown away: it writes nothing outside of its own folder.
+    /// The restore is temporary, and must write nothing outside its own directory.
     #[serde(default)]
     pub throw_away: bool,
-    /// There is no target, so the server would take damaged WAL for the end of the archive, and open for writes.
+    /// There is no recovery target. The server would mistake damaged WAL for the end of the archive, and start
+    /// accepting writes.
     #[serde(default)]
     pub to_the_end: bool,
     /// The backup's start. Earlier WAL is not read.
     #[serde(default)]
     pub start: Option<Lsn>,
-    /// Where timelines were left. Their last segments are incomplete.
+    /// The fork position of each timeline that has ended. The segment that contains it is incomplete.
     #[serde(default)]
     pub ends: Vec<(TimelineId, Lsn)>,
 }
 
-/// The last segment of a timeline that was left, out of the first one of another, which begins with a copy of it.
+/// Locates the last segment of an old timeline in the first segment of a later one, which begins with a copy of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastSegment {
     pub number: u64,
     pub timeline: TimelineId,
-    /// From here on it is the other timeline's own.
+    /// The fork position. WAL from here on belongs to the later timeline.
     pub end: Lsn,
 }
 
-/// What the absence of a file means.
+/// The meaning of a missing file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Absence {
-    /// It must be there: something is wrong with the repository.
+    /// The file must exist, so its absence is an error.
     Wrong,
-    /// The WAL ends here.
+    /// The file may be absent, because the archive ends before it.
     TheEnd,
-    /// It is not looked for in the repository at all: that WAL is not on this recovery's line.
+    /// The file is not in this recovery's timeline history, so it is not even looked up.
     NotAsked,
 }
 
 impl RecoveryOrder {
-    /// The order for `plan`.
+    /// Derives the recovery plan from a restore plan.
     #[must_use]
     pub fn of(plan: &Plan, repository: &Repository, line: &Line, inventory: &Inventory) -> RecoveryOrder {
         let ancestors = inventory
@@ -115,11 +117,11 @@ impl RecoveryOrder {
         }
     }
 
-    /// Fetches a file; `None` where the server may take it that there is none. Before it is given a segment, that has to get past
-    /// [`RecoveryOrder::guard`].
+    /// Fetches a file. Returns `None` only if the server may safely treat it as nonexistent. A segment must pass
+    /// [`RecoveryOrder::guard`] before it is given to the server.
     ///
     /// # Errors
-    /// Everything else: the recovery must stop, not end.
+    /// After any error, recovery must fail instead of ending normally.
     pub async fn fetch(&self, repository: &Repository, name: WalName) -> Result<Option<Fetched>, Error> {
         if repository.id() != self.repository_id {
             return Err(Error::NotThisOne {
@@ -141,7 +143,7 @@ impl RecoveryOrder {
         }
     }
 
-    /// The segment in which the timeline was left, with nothing of the one that goes on there.
+    /// Fetches the fork segment from the later timeline, and zeroes everything after the fork.
     async fn fetch_copy(
         &self,
         repository: &Repository,
@@ -162,11 +164,11 @@ impl RecoveryOrder {
         Ok(Some(fetched))
     }
 
-    /// Refuses WAL with which the recovery of the data directory `data` would make a tablespace where it must not be. To be asked
-    /// when the server wants it, for what is in the way may come of WAL before it.
+    /// Rejects a segment whose replay in the data directory `data` would create a tablespace in a forbidden location.
+    /// Call this only when the server requests the segment, because earlier WAL can change the result.
     ///
     /// # Errors
-    /// [`Error::Refused`] with where it would be, and what is there; also for damaged WAL that would end the recovery early.
+    /// Returns [`Error::Refused`] with the location and the conflict, or if damaged WAL would end the recovery early.
     pub async fn guard(
         &self,
         repository: &Repository,
@@ -204,8 +206,8 @@ impl RecoveryOrder {
             let line = Line::of_parts(&self.cluster, &self.incarnation);
             match repository.get_wal(&line, WalName::Segment(next)).await {
                 Ok(next) => made.extend(finish(&beginning, &next.content)),
-                // Then the recovery does not get as far as the record's end; or that WAL was not archived yet, and the
-                // cluster's own tablespaces were set aside with it.
+                // Either recovery never reaches the end of the record, or that WAL is not archived yet and the
+                // cluster's tablespaces were set aside together with it.
                 Err(error) if error.is_missing() => {}
                 Err(error) => return Err(error),
             }
@@ -221,7 +223,8 @@ impl RecoveryOrder {
         Ok(())
     }
 
-    /// With a target, PostgreSQL itself fails if the WAL ends before it.
+    /// Rejects a segment with damaged records in a recovery without a target. With a target, PostgreSQL itself fails if
+    /// the WAL ends before it.
     fn reject_damage(
         &self,
         segment: Segment,
@@ -247,7 +250,7 @@ impl RecoveryOrder {
             .map(|(_, open)| open);
         let is_unread = |at: Lsn| {
             let is_past = |(timeline, end): &(TimelineId, Lsn)| *timeline == segment.timeline && *end <= at;
-            // A timeline can go on after a fork, for example after an in-place restore.
+            // A timeline can continue after a fork, for example after an in-place restore.
             let is_last = number >= self.reach.1;
             self.start.is_some_and(|start| at < start) || (is_last && self.ends.iter().any(is_past))
         };
@@ -269,14 +272,14 @@ impl RecoveryOrder {
         }
     }
 
-    /// Whether the recovery has come to the end of what it can get if there is no such segment.
+    /// Returns whether a missing `segment` marks the regular end of this recovery.
     #[must_use]
     pub fn ends_before(&self, segment: Segment) -> bool {
         segment.timeline == self.reach.0 && self.absence_of_segment(segment) == Absence::TheEnd
     }
 
-    /// The segments that the recovery asks for after `segment`, as far as the repository had them when the plan was made;
-    /// `most` at the utmost.
+    /// Returns up to `most` segments that recovery will request after `segment`, among those archived when the plan was
+    /// made.
     #[must_use]
     pub fn after(&self, segment: Segment, most: usize) -> Vec<Segment> {
         let (timeline, reach) = self.reach;
@@ -306,8 +309,8 @@ impl RecoveryOrder {
     fn absence(&self, name: WalName) -> Absence {
         match name {
             WalName::Segment(segment) => self.absence_of_segment(segment),
-            // The first timeline has no history. Those that this recovery goes along have; what lies behind is looked for by
-            // the server to find a free number.
+            // Timeline 1 has no history file. The timelines in this recovery's history must have one. The server probes
+            // later ones only to find a free number.
             WalName::History(TimelineId(1)) => Absence::TheEnd,
             WalName::History(timeline) if self.timelines.contains(&timeline) => Absence::Wrong,
             WalName::History(_) | WalName::Label(..) => Absence::TheEnd,
@@ -326,7 +329,7 @@ impl RecoveryOrder {
         if number <= reach {
             Absence::Wrong
         } else if segment.timeline < timeline || self.hole_beyond {
-            // There is more behind it: to end here would be to lose that.
+            // More WAL follows, so ending here would lose it.
             Absence::Wrong
         } else {
             Absence::TheEnd
@@ -412,8 +415,8 @@ mod tests {
         let got = fetch(10).await.expect("a copy");
         assert_eq!(got.len(), content.len());
         assert_eq!(got[..own], content[..own]);
-        assert!(got[own..].iter().all(|byte| *byte == 0), "the next timeline's");
-        assert_eq!(fetch(11).await, None, "there the timeline was left");
+        assert!(got[own..].iter().all(|byte| *byte == 0), "WAL after the fork must be zeroed");
+        assert_eq!(fetch(11).await, None, "the timeline ends at the fork");
     }
 
     #[test]
@@ -505,7 +508,7 @@ mod tests {
         assert_eq!(
             holed.absence(segment(3, 13)),
             Wrong,
-            "there is more behind the hole"
+            "more WAL follows the gap"
         );
     }
 }

@@ -1,4 +1,6 @@
-//! One repository, opened.
+//! An open repository: reads and writes verified objects, and manages their data keys.
+//!
+//! Invariant: [`Error::Missing`] is returned only if the store still has this repository's marker.
 
 use crate::cipher::{Secret, random_name};
 use crate::config::RepositoryConfig;
@@ -15,19 +17,19 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// The version of the layout.
+/// The repository format version.
 pub(crate) const FORMAT: u32 = 1;
 
-/// Small objects that are read at once: most of the time goes by until the first byte comes.
+/// The number of small objects read concurrently. Latency dominates their read time.
 const AT_ONCE: usize = 16;
 
-/// What is written into an empty repository.
+/// The content of `repository.json`, which is written when a repository is initialized.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Marker {
     pub format: u32,
-    /// Tells this repository from any other.
+    /// The repository's unique ID.
     pub id: String,
-    /// Repositories that are lost for good, whose users go on with this one.
+    /// The IDs of permanently lost repositories that this one replaces.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub in_place_of: Vec<String>,
     /// The repository was initialized with a key, so new clusters need one too.
@@ -35,7 +37,7 @@ pub(crate) struct Marker {
     pub encrypted: bool,
 }
 
-/// A repository; cheap to clone.
+/// A handle to an open repository. It is cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Repository {
     pub(crate) store: Store,
@@ -50,10 +52,10 @@ pub struct Repository {
 }
 
 impl Repository {
-    /// Opens a repository to read from it.
+    /// Opens an existing repository for reading.
     ///
     /// # Errors
-    /// It is not there, is of a newer format, or its key is not to be had.
+    /// Fails if the repository does not exist, has a newer format, or its key is unavailable.
     pub async fn open(config: &RepositoryConfig) -> Result<Repository, Error> {
         let store = Store::connect(config).await?;
         let marker = read_marker(&store).await?.ok_or_else(|| Error::NotThisOne {
@@ -66,12 +68,12 @@ impl Repository {
         Repository::with(config, store, marker).await
     }
 
-    /// Opens a repository to write into it, after a look at whether it can: begins it if it is empty, and makes sure that
-    /// the store does not let one writer overwrite another. `known` is the id that this repository had before, if it was
-    /// ever used from here; it may have another one now if an operator has said that the old one is lost.
+    /// Opens a repository for writing. Initializes it if it is new, and checks that the store supports
+    /// create-if-absent. `known` is the ID that the caller last saw. The ID may differ only if an operator has declared
+    /// that repository lost.
     ///
     /// # Errors
-    /// As [`Repository::open`]; it is another one than `known`; or the store overwrites.
+    /// Fails like [`Repository::open`], if the ID does not match `known`, or if the store overwrites existing objects.
     pub async fn open_to_write(config: &RepositoryConfig, known: Option<&str>) -> Result<Repository, Error> {
         let store = Store::connect(config).await?;
         let not_this_one = |why: String| Error::NotThisOne {
@@ -109,13 +111,13 @@ impl Repository {
         Ok(repository)
     }
 
-    /// A repository in a store of a test's own.
+    /// Opens a repository in a store that a test provides.
     #[cfg(test)]
     pub(crate) async fn over(inner: Arc<dyn object_store::ObjectStore>) -> Result<Repository, Error> {
         Repository::over_as(&RepositoryConfig::directory("memory", "/"), inner).await
     }
 
-    /// The same with a name and a key; where `config` says it lies does not count.
+    /// Like `over`, with the name and key from `config`. Its location is ignored.
     #[cfg(test)]
     pub(crate) async fn over_as(
         config: &RepositoryConfig,
@@ -156,22 +158,19 @@ impl Repository {
         })
     }
 
-    /// The operator's name for it.
+    /// Returns the repository's configured name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.store.name
     }
 
-    /// Given at its beginning; never changes.
+    /// Returns the ID assigned at initialization, which never changes.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// The lines of a cluster that have anything in here.
-    ///
-    /// # Errors
-    /// The store does not list.
+    /// Lists the incarnations of a cluster that have objects in this repository.
     pub async fn lines(&self, cluster: &str) -> Result<Vec<Line>, Error> {
         let incarnations = self.store.folders(cluster).await?;
         Ok(incarnations
@@ -249,7 +248,7 @@ impl Repository {
         Ok(true)
     }
 
-    /// Creates an object that holds `content`, durably, unless one of that name is there. Gives its size in the store.
+    /// Durably creates an object, unless the key already exists. Returns the outcome and the encoded size.
     pub(crate) async fn create(
         &self,
         key: String,
@@ -261,7 +260,7 @@ impl Repository {
         self.create_hashed(key, kind, name, about, content, None).await
     }
 
-    /// [`Repository::create`] of content whose hash is known: to count it is a third of the work.
+    /// Like [`Repository::create`], with a precomputed hash. Hashing is a third of the work.
     pub(crate) async fn create_hashed(
         &self,
         key: String,
@@ -278,8 +277,8 @@ impl Repository {
         Ok((created, bytes))
     }
 
-    /// Puts an object in place of the one of that name, or where there is none. Only for what is known to be damaged: whoever
-    /// reads gets the one or the other, and there is no moment without either.
+    /// Atomically creates or replaces an object, so that readers see either the old or the new one. Use it only for
+    /// objects that are known to be damaged or unused.
     pub(crate) async fn put_in_place(
         &self,
         key: &str,
@@ -304,9 +303,9 @@ impl Repository {
         known: Option<String>,
     ) -> Result<Bytes, Error> {
         let (packing, owned) = (self.packing.clone(), name.to_owned());
-        // Small things compress in no time and must be readable with `head` and `cat`.
+        // Small objects are not compressed, so that they can be read with `head` and `cat`.
         let packing = match kind {
-            // Wrapped by itself. Under another data key nobody could open it.
+            // A data key is already wrapped, and must be readable without another data key.
             Kind::Key => Packing::plain(),
             Kind::Backup | Kind::History | Kind::Label | Kind::Pin | Kind::Mark | Kind::Evidence => Packing {
                 codec: crate::codec::Codec::None,
@@ -324,7 +323,8 @@ impl Repository {
         })
     }
 
-    /// What an object is, with a look at whether all of it is there. [`Error::Missing`] only if the store is the right one.
+    /// Reads an object's header, and checks the object's length against it. Returns [`Error::Missing`] only if the
+    /// store still holds this repository.
     pub(crate) async fn header(&self, key: &str) -> Result<Header, Error> {
         let Some((beginning, all)) = self.store.beginning(key, HEADER_MAX as u64).await? else {
             return Err(self.truly_missing(key).await);
@@ -340,7 +340,7 @@ impl Repository {
         Ok(header)
     }
 
-    /// An object's content, verified. [`Error::Missing`] only if the store is the right one.
+    /// Reads and verifies an object. Returns [`Error::Missing`] only if the store still holds this repository.
     pub(crate) async fn read(&self, key: &str) -> Result<(Header, Vec<u8>), Error> {
         let Some(object) = self.store.get(key).await? else {
             return Err(self.truly_missing(key).await);
@@ -355,9 +355,9 @@ impl Repository {
         opened.map_err(|why| self.damaged(key, why))
     }
 
-    /// [`Repository::create`] of what only this writer can have made, whose name has a unique id in it: that it is there
-    /// already is the answer to an earlier request that was lost, if it has this very content. It is looked whether the
-    /// store has it. Gives its size in the store.
+    /// Like [`Repository::create`], for a key with a unique ID that only this writer uses. An existing object with the
+    /// same content is the result of an earlier request whose reply was lost. Confirms that the store has the object,
+    /// and returns its stored size.
     pub(crate) async fn create_own(
         &self,
         key: String,
@@ -373,7 +373,7 @@ impl Repository {
         self.create_sealed(&key, object, &hash).await.map(|()| bytes)
     }
 
-    /// [`Repository::create_own`] of the result of [`Repository::sealed`].
+    /// Like [`Repository::create_own`], for an object already encoded by [`Repository::sealed`].
     pub(crate) async fn create_sealed(&self, key: &str, object: Bytes, hash: &str) -> Result<(), Error> {
         self.check_write(key, &object).await?;
         self.store.create(key, object).await?;
@@ -385,7 +385,7 @@ impl Repository {
         }
     }
 
-    /// [`Repository::create`] of a small thing as JSON.
+    /// Like [`Repository::create`], for a small value serialized as JSON.
     pub(crate) async fn create_json(
         &self,
         key: String,
@@ -401,13 +401,13 @@ impl Repository {
         Ok(created)
     }
 
-    /// What [`Repository::create_json`] has written.
+    /// Reads an object written by [`Repository::create_json`].
     pub(crate) async fn read_json<T: DeserializeOwned>(&self, key: &str) -> Result<T, Error> {
         let (_, json) = self.read(key).await?;
         serde_json::from_slice(&json).map_err(|error| self.damaged(key, error.to_string()))
     }
 
-    /// Every JSON below a prefix, with its key. What is deleted meanwhile is not among them.
+    /// Reads every JSON object under a prefix, with its key. Skips objects that are deleted meanwhile.
     pub(crate) async fn read_all<T: DeserializeOwned>(
         &self,
         prefix: &str,
@@ -429,7 +429,6 @@ impl Repository {
         Ok(found)
     }
 
-    /// Whether there is an object of that name.
     pub(crate) async fn exists(&self, key: &str) -> Result<bool, Error> {
         match self.header(key).await {
             Ok(_) => Ok(true),
@@ -438,7 +437,7 @@ impl Repository {
         }
     }
 
-    /// Deletes an object; that it is gone already is as good.
+    /// Deletes an object. Succeeds if it does not exist.
     pub(crate) async fn delete(&self, key: &str) -> Result<(), Error> {
         self.check_owner().await?;
         self.store.delete(key).await
@@ -488,7 +487,8 @@ impl Repository {
         Ok(data)
     }
 
-    /// A store that lost its mount, or whose bucket is gone, says "not there" to everything; ours has its marker.
+    /// Returns the error for an object that was not found. A store whose mount or bucket is gone reports every object
+    /// as missing, so this checks the repository marker first.
     pub(crate) async fn truly_missing(&self, key: &str) -> Error {
         match read_marker(&self.store).await {
             Ok(Some(marker)) if marker.id == *self.id => Error::Missing {
@@ -507,7 +507,7 @@ impl Repository {
         }
     }
 
-    /// The store has said that it has an object, and does not.
+    /// Returns the error for an object that is missing although the store acknowledged its write.
     pub(crate) fn forgetful(&self, key: &str) -> Error {
         Error::NotThisOne {
             repository: self.name().to_owned(),
@@ -540,7 +540,7 @@ pub(crate) async fn read_marker(store: &Store) -> Result<Option<Marker>, Error> 
         })
 }
 
-/// Makes a repository of an empty place; of several that try, one does.
+/// Initializes an empty store as a repository. If several processes race, one wins and all return its marker.
 async fn begin(store: &Store, config: &RepositoryConfig) -> Result<Marker, Error> {
     let no = |why: String| Error::NotThisOne {
         repository: store.name.to_string(),
@@ -560,7 +560,7 @@ async fn begin(store: &Store, config: &RepositoryConfig) -> Result<Marker, Error
         .ok_or_else(|| no(format!("\"{MARKER}\" is missing after a successful write")))
 }
 
-/// Makes sure that a create does not overwrite: two primaries must never replace each other's WAL.
+/// Checks that creating an object never overwrites one. Two primaries must never replace each other's WAL.
 async fn probe(store: &Store) -> Result<(), Error> {
     let no = |why: &str| Error::NotThisOne {
         repository: store.name.to_string(),
@@ -568,7 +568,8 @@ async fn probe(store: &Store) -> Result<(), Error> {
     };
     let name = random_name().ok_or_else(|| no("could not generate random bytes"))?;
     let key = format!("probe/{name}");
-    // That an answer was lost and the create was made again is no matter; that the second one goes through is.
+    // The first result is ignored, because a retry after a lost reply reports an existing object. Only the second
+    // create must fail.
     store.create(&key, Bytes::from_static(b"first")).await?;
     let second = store.create(&key, Bytes::from_static(b"second")).await?;
     let kept = store.get(&key).await?;

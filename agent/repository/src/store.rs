@@ -1,4 +1,4 @@
-//! The object store, each call with a deadline.
+//! A wrapper around the object store that gives every call a timeout.
 
 use crate::cloud;
 use crate::config::{Place, RepositoryConfig};
@@ -14,16 +14,16 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long one call may take, retries included: the server's archiver waits for it.
+/// The timeout of one call, including retries. The server's archiver waits for it.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
-/// The slowest way to a store over which an object still gets there, bytes a second.
+/// The lowest upload speed that the write timeout allows for.
 const SLOWEST: u64 = 64 << 10;
-/// How long one request may take that reads or asks; it is repeated then.
+/// The timeout of one request that does not write. It is retried after that.
 const ASK_WITHIN: Duration = Duration::from_secs(30);
-/// The longest that one request may take that writes: the largest objects have 64 MiB.
+/// The timeout of one write request. The largest objects have 64 MiB.
 const WRITE_WITHIN: Duration = Duration::from_secs(20 * 60);
-/// The pauses before a create over a network is tried again.
+/// The delays between attempts to create an object in a remote store.
 const PAUSES: [Duration; 4] = [
     Duration::from_millis(250),
     Duration::from_secs(1),
@@ -31,19 +31,19 @@ const PAUSES: [Duration; 4] = [
     Duration::from_secs(10),
 ];
 
-/// Bytes that are written to a file at once. In longer writes the same bytes take two to ten times as long: measured on Linux
-/// 6.18 with ext4, see docs/benchmarks.md.
+/// The maximum size of one file write. Larger writes take two to ten times as long for the same data, as measured on
+/// Linux 6.18 with ext4; see `docs/benchmarks.md`.
 pub(crate) const WRITE_MAX: usize = 1 << 20;
 
-/// Objects of a listing that are taken at once; stores give a thousand.
+/// The number of listing entries per page, which matches what the stores return.
 const PAGE: usize = 1000;
 
-/// What became of a create.
+/// The outcome of a create-if-absent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Created {
-    /// It is durable under its name.
+    /// The object was created and is durable.
     Made,
-    /// There was one of that name already; nothing was changed.
+    /// An object with that key already existed. Nothing was changed.
     Exists,
 }
 
@@ -52,28 +52,28 @@ pub(crate) enum Created {
 pub struct Listed {
     pub key: String,
     pub bytes: u64,
-    /// When it was written, by the store's clock, ms since 1970.
+    /// When the object was written, in Unix milliseconds by the store's clock.
     pub modified_ms: i64,
 }
 
-/// A store.
+/// A connection to the directory or bucket of one repository.
 #[derive(Debug, Clone)]
 pub(crate) struct Store {
     pub(crate) name: Arc<str>,
     inner: Arc<dyn ObjectStore>,
-    /// The same store, with more time for a request.
+    /// A client for the same store with a longer request timeout.
     writer: Arc<dyn ObjectStore>,
     deadline: Duration,
-    /// It is reached over a network: a request can fail for itself alone.
+    /// The store is accessed over a network, so individual requests can fail.
     remote: bool,
-    /// Where a call keeps a thread until it is answered: in a directory.
+    /// Set for a directory, where each call blocks a thread until it returns.
     patience: Option<Patience>,
     /// See [`RepositoryConfig::inherit_permissions`].
     inherited: Option<Arc<Inherited>>,
 }
 
 impl Store {
-    /// Makes what is needed to speak to the store; a directory must exist.
+    /// Builds the clients for the configured store. A directory must already exist.
     pub(crate) async fn connect(config: &RepositoryConfig) -> Result<Store, Error> {
         let wrong = |why: String| Error::Config {
             repository: config.name.clone(),
@@ -153,9 +153,9 @@ impl Store {
         }
     }
 
-    /// Creates an object, durably, unless one of that name is there.
+    /// Durably creates an object, unless the key already exists.
     pub(crate) async fn create(&self, key: &str, object: Bytes) -> Result<Created, Error> {
-        // An attempt whose answer was lost may have had its effect.
+        // An attempt whose reply was lost may have succeeded.
         let mut unsure = false;
         let mut pauses = PAUSES.iter().filter(|_| self.remote);
         loop {
@@ -171,7 +171,7 @@ impl Store {
                     match self.get(key).await? {
                         Some(there) if unsure && there == object => return Ok(Created::Made),
                         Some(_) => return Ok(Created::Exists),
-                        // S3 answers with the same code where two requests met, and asks for another try.
+                        // S3 returns the same error for concurrent requests, and expects a retry.
                         None => error,
                     }
                 }
@@ -188,8 +188,7 @@ impl Store {
         }
     }
 
-    /// Writes an object in place of the one of that name: whoever reads gets the one or the other. Only for keys, which are
-    /// wrapped anew, and for what is damaged.
+    /// Atomically replaces an object. Use it only to rewrap data keys and to repair damage.
     pub(crate) async fn replace(&self, key: &str, object: Bytes) -> Result<(), Error> {
         let put = self.put("replace", key, object, PutMode::Overwrite).await?;
         put.map_err(self.failed("replace", key))
@@ -232,7 +231,8 @@ impl Store {
         (Arc::clone(&self.inner), Path::from(key))
     }
 
-    /// The whole object; `None` if the store says that there is none, which a wrong store says too.
+    /// Reads a whole object. Returns `None` if the store reports that it does not exist, which an unmounted or wrong
+    /// store also does.
     pub(crate) async fn get(&self, key: &str) -> Result<Option<Bytes>, Error> {
         let (inner, path) = self.at(key);
         let get = async move { inner.get(&path).await?.bytes().await };
@@ -254,7 +254,7 @@ impl Store {
         }
     }
 
-    /// The first bytes of an object, `most` at the utmost, and how many there are in all.
+    /// Returns up to `most` leading bytes of an object, and its total size.
     pub(crate) async fn beginning(&self, key: &str, most: u64) -> Result<Option<(Bytes, u64)>, Error> {
         let (inner, path) = self.at(key);
         let options = GetOptions::default().with_range(Some(GetRange::Bounded(0..most)));
@@ -262,7 +262,7 @@ impl Store {
             let result = match inner.get_opts(&path, options).await {
                 Ok(result) => result,
                 Err(error @ object_store::Error::NotFound { .. }) => return Err(error),
-                // No range begins in an empty one.
+                // A range request fails for an empty object.
                 Err(error) => match inner.head(&path).await {
                     Ok(meta) if meta.size == 0 => return Ok((Bytes::new(), 0)),
                     _ => return Err(error),
@@ -278,7 +278,8 @@ impl Store {
         }
     }
 
-    /// Every object below `prefix`, by name. The deadline is for each page: there may be any number of them.
+    /// Lists every object under `prefix`, sorted by key. The timeout applies to each page, because the listing can be
+    /// arbitrarily long.
     pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<Listed>, Error> {
         let (inner, path) = self.at(prefix);
         let mut pages = inner.list(Some(&path)).ready_chunks(PAGE);
@@ -305,7 +306,7 @@ impl Store {
         Ok(found)
     }
 
-    /// The names of the folders in `prefix`.
+    /// Lists the names of the directories directly under `prefix`.
     pub(crate) async fn folders(&self, prefix: &str) -> Result<Vec<String>, Error> {
         let (inner, path) = self.at(prefix);
         let listing = async move { inner.list_with_delimiter(Some(&path)).await };
@@ -322,7 +323,7 @@ impl Store {
         Ok(names)
     }
 
-    /// Deletes an object; that it is gone already is as good.
+    /// Deletes an object. Succeeds if it does not exist.
     pub(crate) async fn delete(&self, key: &str) -> Result<(), Error> {
         let (inner, path) = self.at(key);
         let delete = async move { inner.delete(&path).await };
@@ -333,7 +334,7 @@ impl Store {
     }
 }
 
-/// Each piece is written by itself.
+/// Splits an object into chunks of at most `WRITE_MAX` bytes, each of which is written separately.
 fn in_pieces(object: &Bytes) -> PutPayload {
     (0..object.len())
         .step_by(WRITE_MAX)
@@ -341,7 +342,7 @@ fn in_pieces(object: &Bytes) -> PutPayload {
         .collect()
 }
 
-/// What reads and writes a directory.
+/// Opens a directory as an object store that fsyncs its writes.
 fn directory(path: &std::path::Path) -> Result<LocalFileSystem, String> {
     if !path.is_dir() {
         return Err(format!(

@@ -10,7 +10,7 @@ use crate::owner::owner;
 use crate::repository::Repository;
 use serde::{Deserialize, Serialize};
 
-/// The old servers can archive for a moment after the upgrade has finished.
+/// How long the old servers may still archive after the upgrade has finished.
 const LAST_WRITES_MS: i64 = 600_000;
 
 #[derive(Serialize, Deserialize)]
@@ -54,7 +54,7 @@ async fn successor(repository: &Repository, line: &Line) -> Result<Option<Succes
         .then_some(record))
 }
 
-/// The incarnations that replaced `line`, oldest first.
+/// Returns the incarnations that replaced `line`, oldest first.
 pub(crate) async fn successors(repository: &Repository, line: &Line) -> Result<Vec<Line>, Error> {
     let mut found: Vec<Line> = Vec::new();
     loop {
@@ -71,10 +71,10 @@ pub(crate) async fn successors(repository: &Repository, line: &Line) -> Result<V
     }
 }
 
-/// The incarnations that `line` has replaced. An upgrade keeps the cluster's name, or appends `-VERSION` to it.
+/// Returns the incarnations that `line` has replaced. An upgrade keeps the cluster's name, or appends `-VERSION` to it.
 ///
 /// # Errors
-/// The store does not answer, or a record is damaged.
+/// Fails if the store is unavailable or a record is damaged.
 pub async fn predecessors(repository: &Repository, line: &Line) -> Result<Vec<Line>, Error> {
     let without_version = |name: &&str| -> Option<usize> {
         let (rest, version) = name.rsplit_once('-')?;
@@ -92,7 +92,8 @@ pub async fn predecessors(repository: &Repository, line: &Line) -> Result<Vec<Li
     Ok(found)
 }
 
-/// The complete, intact backups of the successors of `line`. There are none if `line` was restored and is in use again.
+/// Returns the complete, intact backups of the successors of `line`. Returns none if `line` was restored and is in use
+/// again.
 pub(crate) async fn later_backups(
     repository: &Repository,
     line: &Line,

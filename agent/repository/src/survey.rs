@@ -13,10 +13,10 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// How many strange names are told.
+/// The maximum number of unrecognized keys that are reported.
 const NAMED: usize = 50;
 
-/// Objects of one sort.
+/// The number and total size of some objects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Heap {
     pub objects: u64,
@@ -30,40 +30,41 @@ impl Heap {
     }
 }
 
-/// What lies in one line.
+/// A summary of the objects of one incarnation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct LineSurvey {
     pub cluster: String,
     pub incarnation: String,
-    /// By folder: wal, backups, history, keys, and so on.
+    /// Totals by directory: `wal`, `backups`, `history`, `keys` and so on.
     pub heaps: BTreeMap<String, Heap>,
-    /// Of each operator's key, by its name, how many data keys it opens.
+    /// The number of data keys wrapped by each repository key, by key ID.
     pub keys: BTreeMap<String, u64>,
     /// The ID of the current encryption key, if it is recorded.
     pub current_key: Option<String>,
     /// The ID of the owning cluster.
     pub owner: Option<String>,
-    /// By the store's clock, ms since 1970.
+    /// The write time of the oldest object, in Unix milliseconds by the store's clock.
     pub oldest_ms: Option<i64>,
     pub newest_ms: Option<i64>,
 }
 
-/// What lies in a repository.
+/// A summary of the content of a repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Survey {
-    /// Without it, it cannot be used: see [`adopt`](crate::adopt).
+    /// The repository ID. `None` if the marker is missing, which makes the repository unusable; see
+    /// [`adopt`](crate::adopt).
     pub id: Option<String>,
     pub format: Option<u32>,
     pub lines: Vec<LineSurvey>,
-    /// The name of the operator's key that was given.
+    /// The ID of the configured repository key.
     pub key: Option<String>,
-    /// What writes that were broken off have left, in a directory.
+    /// The temporary files that interrupted writes left in a directory repository.
     pub temporary: Vec<PathBuf>,
-    /// Names that no program of this house makes; the first ones.
+    /// The first few keys that pgctl does not create.
     pub strange: Vec<String>,
 }
 
-/// The folders of a line.
+/// The directories of an incarnation.
 const FOLDERS: [&str; 16] = [
     "wal",
     "history",
@@ -83,10 +84,7 @@ const FOLDERS: [&str; 16] = [
     "given-up",
 ];
 
-/// Looks at everything that lies there. Needs no marker, and no key.
-///
-/// # Errors
-/// The store does not answer.
+/// Lists and summarizes all objects. Needs neither the repository marker nor the key.
 pub async fn survey(config: &RepositoryConfig) -> Result<Survey, Error> {
     let store = Store::connect(config).await?;
     let mut survey = Survey::default();
@@ -143,7 +141,7 @@ pub async fn survey(config: &RepositoryConfig) -> Result<Survey, Error> {
     Ok(survey)
 }
 
-/// Files that the store writes before it gives them their names: `name#1`.
+/// Collects the files that the store writes under a temporary name such as `name#1`.
 fn temporary(folder: &Path, found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
         let path = entry.path();

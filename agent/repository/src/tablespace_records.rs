@@ -1,36 +1,36 @@
-//! WAL that makes tablespaces.
+//! Finds the WAL records that create tablespaces.
 //!
-//! A server that replays the making of a tablespace uses the directory that it was made in, whatever lies there: a restored
-//! copy beside the server that it is a copy of would write into that one's files.
+//! When a server replays `CREATE TABLESPACE`, it uses the original location, whatever that contains. A restored copy on
+//! the same host as its source would then write into the source's files.
 
 use crate::wal_records::{ALIGNMENT, Pages, data, kind};
 use std::path::PathBuf;
 
-/// The records that make one: `RM_TBLSPC_ID`, `XLOG_TBLSPC_CREATE`.
+/// The resource manager ID and record type of a tablespace creation.
 const TABLESPACES: u8 = 5;
 const CREATE: u8 = 0;
 
-/// A tablespace that is made.
+/// A tablespace that a WAL record creates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Made {
     pub oid: u32,
     pub location: PathBuf,
 }
 
-/// What is in a segment.
+/// The tablespace creations in one segment.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Found {
     pub made: Vec<Made>,
-    /// The beginning of a record that may make one; the rest is in the next segment.
+    /// The start of a creation record that continues in the next segment.
     pub cut_off: Option<Vec<u8>>,
 }
 
-/// Looks through the records of a whole segment. Of a record that began in the segment before, what is here has to tell.
+/// Scans the records of a whole segment. A record that began in the previous segment is judged by the part in this one.
 pub(crate) fn look(segment: &[u8]) -> Found {
     let mut found = Found::default();
     let mut pages = Pages::of(segment);
     let rest = pages.rest_of_a_record();
-    // Its kind is in the segment before, unless just its first words are.
+    // The record's type is in the previous segment, unless only its first one or two words are.
     for words in [1, 2] {
         let mut whole = vec![0; words * ALIGNMENT];
         whole.extend_from_slice(&rest);
@@ -46,7 +46,7 @@ pub(crate) fn look(segment: &[u8]) -> Found {
     found
 }
 
-/// What the record makes whose beginning was cut off, and whose rest is in the segment that follows.
+/// Parses a creation record that starts with `beginning` and continues in the segment `next`.
 pub(crate) fn finish(beginning: &[u8], next: &[u8]) -> Option<Made> {
     let rest = Pages::of(next).rest_of_a_record();
     made_by(&[beginning, &rest].concat())
@@ -56,7 +56,7 @@ fn is_candidate(record: &[u8]) -> bool {
     kind(record) == Some((TABLESPACES, CREATE))
 }
 
-/// What a whole record makes.
+/// Returns the tablespace that a complete record creates, if any.
 fn made_by(record: &[u8]) -> Option<Made> {
     if !is_candidate(record) {
         return None;
@@ -93,7 +93,7 @@ mod tests {
         let long = format!("/{}", "x".repeat(600));
         for path in ["/srv/fast", &long] {
             let mut cut = 0;
-            // Over the ends of pages, and over the end of the segment.
+            // Move the record across page boundaries and the segment boundary.
             for gap in (0..SEGMENT + PAGE).step_by(48) {
                 let (first, second) = wal(gap, &[creation(path), filler(48).remove(0)]);
                 let (found, next) = (look(&first), look(&second));
@@ -148,7 +148,7 @@ mod tests {
             PAGE - HEADER - 48,
             &[record(10, 0, &[7; 200]), creation("/srv/fast")],
         );
-        // The server died in the middle of it, and goes on at the next page.
+        // The server crashed in the middle of the record, and continued on the next page.
         let lost = creation("/srv/fast");
         first.truncate(PAGE);
         first.resize(PAGE + HEADER, 0);

@@ -1,4 +1,5 @@
-//! Tablespaces outside of the data directory: where they were, and where a restore puts them.
+//! Tablespaces outside the data directory: records their locations in a backup, and maps, checks and links them in a
+//! restore.
 
 use crate::catalogue::Catalogue;
 use serde::{Deserialize, Serialize};
@@ -8,27 +9,28 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
 
-/// Where the links to them are.
+/// The directory with the links to the tablespaces.
 pub(crate) const FOLDER: &str = "pg_tblspc";
-/// The longest path that the server's own archive can hold, bytes: with a longer one the restored server could not be
+/// The longest link target that a tar header can hold. A restored server with a longer tablespace path could not be
 /// backed up.
 const PATH_MAX: usize = 99;
-/// What else may lie where a tablespace shall be: what an agent set aside there, and what a file system of its own has.
+/// These mark the directories that an agent has set aside. Like `lost+found`, they may exist in an otherwise empty
+/// tablespace location.
 const SET_ASIDE: [&str; 2] = [".before-restore-", ".diverged-"];
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
-/// A tablespace of a backup.
+/// An external tablespace of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tablespace {
     pub oid: u32,
-    /// Where it was on the server that was copied.
+    /// The location on the source server.
     pub location: PathBuf,
-    /// Of its files, as the archive has them.
+    /// The total size of its files in the backup's archive.
     pub bytes: u64,
 }
 
-/// An operator's word that a tablespace goes elsewhere: `OLD=NEW`, OLD being where it was, or its OID. A `=` in a path is
-/// written `\=`.
+/// A `--tablespace-map` argument: `OLD=NEW`, where OLD is the original location or the OID. A `=` in a path is written
+/// `\=`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remap {
     old: String,
@@ -66,7 +68,7 @@ impl FromStr for Remap {
 }
 
 impl Remap {
-    /// Takes the tablespace at `old` to `new`.
+    /// Maps the tablespace at `old` to `new`.
     #[must_use]
     pub fn of(old: &Path, new: &Path) -> Remap {
         Remap {
@@ -85,13 +87,13 @@ impl Remap {
     }
 }
 
-/// Without a slash at the end.
+/// Removes any trailing slash.
 fn trimmed(path: &Path) -> PathBuf {
     path.components().collect()
 }
 
-/// What a restore of the last of `chain` writes, as far as its sizes tell: bytes of the data directory, and its tablespaces. Of
-/// an increment only what changed is known, so each is as large as the largest backup of it.
+/// Estimates the size of the data directory and of each tablespace after restoring the last backup of `chain`. An
+/// incremental backup records only its changes, so each estimate is the maximum over the chain.
 #[must_use]
 pub fn sizes(chain: &[&Catalogue]) -> (u64, Vec<Tablespace>) {
     let of_data = |entry: &&Catalogue| {
@@ -115,7 +117,7 @@ pub fn sizes(chain: &[&Catalogue]) -> (u64, Vec<Tablespace>) {
     (data.unwrap_or_default(), spaces.unwrap_or_default())
 }
 
-/// Where a tablespace of a backup goes.
+/// The original and the restored location of one tablespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Placed {
     pub oid: u32,
@@ -124,10 +126,10 @@ pub struct Placed {
     pub bytes: u64,
 }
 
-/// Where the tablespaces of a backup go: where they were, but for those that the operator wants elsewhere.
+/// Determines where each tablespace is restored: at its original location, unless `remaps` moves it.
 ///
 /// # Errors
-/// A remap is about none of them, two are about the same one, or a target is no path that a tablespace can have.
+/// Fails if a remap matches no tablespace, two match the same one, or a target path is invalid.
 pub fn place(spaces: &[Tablespace], remaps: &[Remap]) -> Result<Vec<Placed>, String> {
     for remap in remaps {
         if !spaces.iter().any(|space| remap.means(space)) {
@@ -186,11 +188,11 @@ fn sound(path: &Path) -> Result<PathBuf, String> {
     Ok(path)
 }
 
-/// Looks whether the data directory `into` and its tablespaces can be written, before anything is: none lies in another,
-/// and each place is empty or not there.
+/// Checks, before anything is written, that the data directory `into` and the tablespace locations do not overlap, and
+/// that each location is empty or absent.
 ///
 /// # Errors
-/// Which one cannot, and why.
+/// Names the offending tablespace and the reason.
 pub fn check(into: &Path, places: &[Placed]) -> Result<(), String> {
     let mut taken = vec![("the data directory".to_owned(), real(into))];
     for place in places {
@@ -218,7 +220,7 @@ pub fn check(into: &Path, places: &[Placed]) -> Result<(), String> {
     Ok(())
 }
 
-/// The full path without links, of as much of it as there is.
+/// Makes `path` absolute, and resolves symbolic links in the part of it that exists.
 fn real(path: &Path) -> PathBuf {
     let path = &std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     for there in path.ancestors() {
@@ -232,7 +234,7 @@ fn real(path: &Path) -> PathBuf {
     path.clone()
 }
 
-/// A name of what lies there and is in the way.
+/// Returns the name of an entry that makes the directory unusable for a tablespace.
 fn occupied(path: &Path) -> Result<Option<String>, String> {
     let failed = |error: std::io::Error| format!("{}: {error}", path.display());
     let entries = match fs::read_dir(path) {
@@ -249,12 +251,13 @@ fn occupied(path: &Path) -> Result<Option<String>, String> {
     Ok(None)
 }
 
-/// Whether a server on the data directory `data` may replay the making of a tablespace: it takes the directory as it is.
+/// Checks that a server on the data directory `data` may replay the creation of a tablespace. Replay uses the location
+/// regardless of its content.
 pub(crate) fn may_be_made(data: &Path, oid: u32, location: &Path, throw_away: bool) -> Result<(), String> {
     let link = data.join(FOLDER).join(oid.to_string());
     let shown = location.display();
     match fs::read_link(link) {
-        // It has been replayed before, or was restored to there.
+        // The creation was already replayed, or the tablespace was restored to that location.
         Ok(to) if to == location => return Ok(()),
         Ok(to) => {
             return Err(format!(
@@ -285,19 +288,19 @@ pub(crate) fn may_be_made(data: &Path, oid: u32, location: &Path, throw_away: bo
     }
 }
 
-/// One file system of a restore.
+/// The needed and free space on one file system of a restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Room {
-    /// What goes there: the data directory, tablespaces.
+    /// The data directory and tablespace locations on this file system.
     pub places: Vec<PathBuf>,
     pub needed_bytes: u64,
     pub free_bytes: u64,
 }
 
-/// What a restore needs on each file system, and what is free there; `data_bytes` without the tablespaces.
+/// Returns the space that a restore needs and has on each file system. `data_bytes` excludes the tablespaces.
 ///
 /// # Errors
-/// A file system does not say.
+/// Fails if a file system cannot be queried.
 pub fn room(into: &Path, data_bytes: u64, places: &[Placed]) -> Result<Vec<Room>, String> {
     let mut found: BTreeMap<u64, Room> = BTreeMap::new();
     let spaces = places.iter().map(|place| (place.to.as_path(), place.bytes));
@@ -321,19 +324,19 @@ pub fn room(into: &Path, data_bytes: u64, places: &[Placed]) -> Result<Vec<Room>
     Ok(found.into_values().collect())
 }
 
-/// The OID and the rest of a path in a tablespace: `pg_tblspc/16384/PG_15_202209061/5/16385`.
+/// Splits a path such as `pg_tblspc/16384/PG_15_202209061/5/16385` into the tablespace OID and the rest.
 pub(crate) fn inside(path: &str) -> Option<(u32, &str)> {
     let rest = path.strip_prefix(FOLDER)?.strip_prefix('/')?;
     let (oid, rest) = rest.split_once('/').unwrap_or((rest, ""));
     Some((oid.parse().ok()?, rest))
 }
 
-/// What an archive tells of its tablespaces: a link to each before any of its files.
+/// Collects the tablespaces of a tar archive, in which each link precedes the tablespace's files.
 #[derive(Debug, Default)]
 pub(crate) struct Seen(BTreeMap<u32, Tablespace>);
 
 impl Seen {
-    /// Takes note of a link.
+    /// Registers a tablespace link. Rejects any other link.
     pub(crate) fn link(&mut self, path: &str, to: &str) -> Result<(), String> {
         let Some((oid, "")) = inside(path) else {
             return Err(format!(
@@ -352,7 +355,7 @@ impl Seen {
         Ok(())
     }
 
-    /// Takes note of a file.
+    /// Adds a file's size to its tablespace, if it is in one.
     pub(crate) fn file(&mut self, path: &str, bytes: u64) {
         if let Some(space) = inside(path).and_then(|(oid, _)| self.0.get_mut(&oid)) {
             space.bytes += bytes;
@@ -364,16 +367,16 @@ impl Seen {
     }
 }
 
-/// The tablespaces of a data directory that is being written.
+/// The tablespace links of a data directory that is being restored.
 #[derive(Debug, Default)]
 pub(crate) struct Links {
     placed: BTreeSet<u32>,
-    /// Those that an earlier backup of a chain has, and that were dropped since.
+    /// The tablespaces that an earlier backup of the chain has, but that were dropped since.
     dropped: BTreeSet<u32>,
 }
 
 impl Links {
-    /// Makes the folders and the links to them.
+    /// Creates the tablespace directories and the links to them.
     pub(crate) fn make(into: &Path, places: &[Placed]) -> Result<Links, String> {
         let failed =
             |path: &Path, error: std::io::Error| format!("could not create \"{}\": {error}", path.display());
@@ -395,7 +398,7 @@ impl Links {
         })
     }
 
-    /// An archive has a link: to one of the tablespaces, or to one that is not wanted any more.
+    /// Handles a link in an archive. A tablespace without a mapping was dropped later in the chain.
     pub(crate) fn take(&mut self, path: &str, to: &str) -> Result<(), String> {
         match inside(path) {
             Some((oid, "")) if self.placed.contains(&oid) => Ok(()),
@@ -407,7 +410,7 @@ impl Links {
         }
     }
 
-    /// Whether what has this path is left out.
+    /// Returns whether `path` is in a dropped tablespace.
     pub(crate) fn leaves_out(&self, path: &str) -> bool {
         inside(path).is_some_and(|(oid, _)| self.dropped.contains(&oid))
     }
@@ -511,7 +514,7 @@ mod tests {
             );
         }
         fs::write(at("file"), "x").expect("written");
-        assert!(says(&["file"]).is_err(), "no folder at all");
+        assert!(says(&["file"]).is_err(), "not a directory");
     }
 
     #[test]
@@ -542,7 +545,7 @@ mod tests {
         assert_eq!(
             may(false),
             Ok(()),
-            "the server says what to do about a folder that is missing"
+            "a missing directory is left for the server to report"
         );
         fs::create_dir_all(place.join("PG_15_1.before-restore-x")).expect("folders");
         assert_eq!(may(false), Ok(()));
@@ -566,12 +569,12 @@ mod tests {
             to,
             bytes: 5,
         };
-        let rooms = room(&home.path().join("data"), 7, &[placed(home.path().join("a/b"))]).expect("is told");
+        let rooms = room(&home.path().join("data"), 7, &[placed(home.path().join("a/b"))]).expect("queries free space");
         assert_eq!(rooms.len(), 1, "one file system");
         assert_eq!((rooms[0].needed_bytes, rooms[0].places.len()), (12, 2));
         assert!(rooms[0].free_bytes > 0);
         let other = [placed(PathBuf::from("/proc/x"))];
-        assert_eq!(room(home.path(), 7, &other).expect("is told").len(), 2);
+        assert_eq!(room(home.path(), 7, &other).expect("queries free space").len(), 2);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Backups of servers with tablespaces: kept, restored elsewhere, refused, and looked through.
+//! Tests backing up, restoring and verifying servers with tablespaces.
 
 use crate::backup::{BackupFacts, BackupWriter};
 use crate::catalogue::Catalogue;
@@ -71,7 +71,7 @@ impl Rig {
         writer.finish(2).await.expect("is finished")
     }
 
-    /// A full backup with two tablespaces.
+    /// Takes a full backup with two tablespaces.
     async fn full(&self) -> Catalogue {
         let files = [
             link("pg_tblspc/16384", "/srv/fast"),
@@ -91,7 +91,8 @@ impl Rig {
         self.take("full", 4 * MIB, None, &files).await
     }
 
-    /// An increment of it: a page of a file changed, a file was dropped, one tablespace too, and there is another one.
+    /// Takes an incremental backup of it, in which one page has changed, one file and one tablespace are dropped, and
+    /// one tablespace is new.
     async fn increment(&self) -> Catalogue {
         let mut changed: Vec<u8> = [0xd3ae_1f0d_u32, 1, 2, 1]
             .iter()
@@ -117,7 +118,7 @@ impl Rig {
         self.take("increment", 5 * MIB, Some("full"), &files).await
     }
 
-    /// Each below `spaces`, under its OID.
+    /// Maps each tablespace to `spaces/OID`.
     fn places(&self, backup: &Catalogue) -> Vec<Placed> {
         let remaps: Vec<Remap> = backup
             .tablespaces
@@ -190,7 +191,7 @@ async fn an_increment_brings_its_own_tablespaces() {
     let oids: Vec<u32> = backup.tablespaces.iter().map(|space| space.oid).collect();
     assert_eq!(oids, [16_384, 16_386]);
     assert_eq!(sizes(&[&full, &backup]).1[0].bytes, full.tablespaces[0].bytes);
-    // What an agent has set aside there is none of the backup's.
+    // The restore must not remove a directory that an agent has set aside.
     let aside = rig.at("spaces/16384/PG_17_202406281.before-restore-x");
     fs::create_dir_all(&aside).expect("a folder");
     rig.restore(&backup, &rig.places(&backup))

@@ -1,5 +1,6 @@
-//! A backup whose writer died between the entries of two repositories: all content was everywhere before the first entry was
-//! written, so the entry is all that is to be copied.
+//! Finishes a backup whose writer crashed after writing the metadata to only some repositories.
+//!
+//! All content is in every repository before the first metadata is written, so only the metadata needs copying.
 
 use crate::catalogue::{Catalogue, backups};
 use crate::envelope::Kind;
@@ -8,14 +9,14 @@ use crate::layout::Line;
 use crate::repository::Repository;
 use futures::StreamExt;
 
-/// Parts that are looked at at once.
+/// The number of object headers read concurrently.
 const AT_ONCE: usize = 16;
 
-/// The newest of the backups `ids` that is finished in one of the repositories and has all its content in every other; its
-/// entry is in all of them then.
+/// Finds the newest of the backups `ids` that is finished in one repository and has all its content in the others.
+/// Writes its metadata to the others, and returns it.
 ///
 /// # Errors
-/// A store does not answer, or does not take the entry.
+/// Fails if a store is unavailable or rejects the metadata.
 pub async fn take_up(
     repositories: &[Repository],
     line: &Line,
@@ -64,13 +65,14 @@ async fn everywhere(repositories: &[Repository], line: &Line, entry: &Catalogue)
     Ok(true)
 }
 
-/// Writes the entry of a backup whose content is there. False if that is deleted at the same moment: then there is no entry.
+/// Writes the metadata of a backup whose content is already stored. If the content is being deleted concurrently,
+/// removes the metadata again and returns `false`.
 pub(crate) async fn enter(writer: &Repository, line: &Line, entry: &Catalogue) -> Result<bool, Error> {
     let key = line.backup(&entry.id);
     writer
         .create_json(key.clone(), Kind::Backup, &entry.id, entry)
         .await?;
-    // Who deletes says so before it looks for the entry: one of the two sees the other.
+    // Retention creates its marker before it checks for the metadata, so at least one of the two sees the other.
     if writer.exists(&line.sweep(&entry.id)).await? || !has_content(writer, line, entry).await? {
         writer.delete(&key).await?;
         return Ok(false);

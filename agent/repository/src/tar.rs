@@ -1,14 +1,14 @@
-//! Reading the archive that a server makes of its data directory: plain ustar, taken piece by piece.
+//! A streaming parser for the ustar archives that PostgreSQL sends for a base backup.
 
 use crate::store::WRITE_MAX;
 
-/// Bytes of a header, and what content is padded to.
+/// The size of a header, and the alignment of file content.
 const BLOCK: usize = 512;
 
-/// A file, a folder or a link in the archive.
+/// A file, directory or link in the archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// Relative, without `.` and `..`.
+    /// A relative path without `.` and `..` components.
     pub path: String,
     pub kind: EntryKind,
     pub mode: u32,
@@ -19,11 +19,11 @@ pub(crate) struct Entry {
 pub(crate) enum EntryKind {
     File,
     Folder,
-    /// Where it points.
+    /// A symbolic link, with its target.
     Link(String),
 }
 
-/// What comes out, in this order for each entry: its beginning, its content in pieces of at most [`WRITE_MAX`], its end.
+/// Receives each entry of an archive: `begin`, then `content` in chunks of at most [`WRITE_MAX`] bytes, then `end`.
 pub(crate) trait Visitor {
     fn begin(&mut self, entry: &Entry) -> Result<(), String>;
     fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), String>;
@@ -32,7 +32,7 @@ pub(crate) trait Visitor {
     fn framing(&mut self, _: &[u8]) {}
 }
 
-/// Takes an archive apart.
+/// Parses an archive incrementally, and passes its entries to a visitor.
 #[derive(Debug, Default)]
 pub(crate) struct Walker {
     header: Vec<u8>,
@@ -43,7 +43,7 @@ pub(crate) struct Walker {
 }
 
 impl Walker {
-    /// Takes the next bytes of the archive.
+    /// Parses the next bytes of the archive.
     pub(crate) fn feed(&mut self, mut bytes: &[u8], visitor: &mut impl Visitor) -> Result<(), String> {
         while !bytes.is_empty() {
             if let Some(entry) = &self.current
@@ -73,7 +73,7 @@ impl Walker {
         Ok(())
     }
 
-    /// The archive is over.
+    /// Checks that the archive is complete.
     pub(crate) fn finish(&self) -> Result<(), String> {
         // pg_basebackup 13 and 14 do not pad the manifest that they append, so the second of the two
         // terminating zero blocks is incomplete.
@@ -157,7 +157,7 @@ fn parse(header: &[u8]) -> Result<Entry, String> {
     })
 }
 
-/// The path, which may not lead out of the folder that it is unpacked into.
+/// Normalizes a path, and rejects one that could escape the destination directory.
 pub(crate) fn safe(path: &str) -> Result<String, String> {
     let words: Vec<&str> = path
         .split('/')
@@ -176,7 +176,7 @@ fn text(field: &[u8]) -> Result<String, String> {
         .map_err(|_| "file name in tar archive is not valid UTF-8".to_owned())
 }
 
-/// Octal digits, or, where the highest bit is set, a binary number.
+/// Parses a numeric field: octal digits, or a binary number if the highest bit is set.
 fn number(field: &[u8]) -> Option<u64> {
     if field[0] & 0x80 != 0 {
         let (first, rest) = field.split_first()?;
@@ -196,7 +196,7 @@ fn number(field: &[u8]) -> Option<u64> {
 pub(crate) mod tests {
     use super::*;
 
-    /// An entry as PostgreSQL writes it.
+    /// Encodes an entry as PostgreSQL does.
     pub(crate) fn entry(path: &str, kind: u8, content: &[u8]) -> Vec<u8> {
         whole(path, kind, "", content)
     }
@@ -259,7 +259,7 @@ pub(crate) mod tests {
         ]
         .concat();
         for step in [1, 7, 512, 513, archive.len()] {
-            let found = walk(&archive, step).expect("comes apart");
+            let found = walk(&archive, step).expect("parses");
             let names: Vec<&str> = found.iter().map(|(path, _)| path.as_str()).collect();
             assert_eq!(
                 names,
@@ -306,7 +306,7 @@ pub(crate) mod tests {
         }
         let mut longest = Longest(0);
         let file = entry("base/1", b'0', &vec![7; WRITE_MAX * 2]);
-        Walker::default().feed(&file, &mut longest).expect("comes apart");
+        Walker::default().feed(&file, &mut longest).expect("parses");
         assert_eq!(longest.0, WRITE_MAX);
     }
 

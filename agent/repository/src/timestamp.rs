@@ -1,16 +1,18 @@
-//! Times as people write them. A zone must be given: the operator's, the server's and UTC are rarely the same.
+//! Parses and formats timestamps. Input must include a time zone, because the operator's zone, the server's and UTC
+//! often differ.
 
 use agent_core::units::{UNIX_EPOCH, utc};
 use jiff::civil::Date;
 
-/// Reads `2026-11-21 14:03:00+01`, also with `T`, fractions of a second, `Z`, `+01:30` and zones by name such as
-/// `Europe/Paris`: ms since 1970. `None` for anything else, a time without a zone included.
+/// Parses a timestamp such as `2026-11-21 14:03:00+01` into Unix milliseconds. Also accepts `T`, fractional seconds,
+/// `Z`, `+01:30` and zone names such as `Europe/Paris`. Returns `None` for anything else, including a time without a
+/// zone.
 #[must_use]
 pub fn parse(text: &str) -> Option<i64> {
     Some(parse_exactly(text)?.div_euclid(1_000))
 }
 
-/// The same in microseconds, which is how finely PostgreSQL tells commits apart.
+/// Like [`parse`], in microseconds, which is the precision of PostgreSQL's commit timestamps.
 #[must_use]
 pub fn parse_exactly(text: &str) -> Option<i64> {
     let text = text.trim();
@@ -47,7 +49,7 @@ pub fn parse_exactly(text: &str) -> Option<i64> {
     Some(seconds * 1_000_000 + fraction)
 }
 
-/// `2026-11-21 13:03:00.250+00`
+/// Formats Unix milliseconds like `2026-11-21 13:03:00.250+00`.
 #[must_use]
 pub fn show(ms: i64) -> String {
     format!(
@@ -57,7 +59,7 @@ pub fn show(ms: i64) -> String {
     )
 }
 
-/// `2026-11-21 13:03:00.250123+00`
+/// Formats Unix microseconds like `2026-11-21 13:03:00.250123+00`.
 #[must_use]
 pub fn show_exactly(us: i64) -> String {
     format!(
@@ -86,8 +88,8 @@ fn show_seconds(seconds: i64) -> String {
     utc(seconds).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
-/// Seconds east of Greenwich in a zone of the machine's tables, when its clocks show `there`, seconds since they showed 1970. An hour
-/// that comes twice is taken for the second one and an hour that is left out for one before the change, as PostgreSQL does.
+/// Returns the UTC offset in seconds of a named zone at the local time `there`, given in seconds since 1970. As in
+/// PostgreSQL, an ambiguous time gets the offset after the transition, and a skipped time the offset before it.
 fn offset_by_name(zone: &str, there: i64) -> Option<i64> {
     let zone = jiff::tz::TimeZone::get(zone).ok()?;
     let offset = match zone.to_ambiguous_timestamp(utc(there)).offset() {
@@ -106,7 +108,7 @@ fn digits(text: &str, most: i64) -> Option<i64> {
         .filter(|number| *number <= most)
 }
 
-/// Seconds east of Greenwich.
+/// Parses a numeric zone or `UTC` into seconds east of UTC.
 fn offset(zone: &str) -> Option<i64> {
     if matches!(zone, "Z" | "z" | "UTC" | "utc") {
         return Some(0);
@@ -164,7 +166,7 @@ mod tests {
             ("2026-11-21 08:23:19 Europe/Paris", "2026-11-21 07:23:19+00"),
             ("2026-07-01 12:00 Europe/Paris", "2026-07-01 12:00+02"),
             ("2026-07-01 12:00 America/New_York", "2026-07-01 12:00-04"),
-            // The clocks are put back at 3, and 2:30 comes twice; they are put forward at 2, and 2:30 never comes.
+            // In October, 02:30 occurs twice. In March, it is skipped.
             ("2026-10-25 02:30 Europe/Paris", "2026-10-25 02:30+01"),
             ("2026-03-29 02:30 Europe/Paris", "2026-03-29 02:30+01"),
         ] {

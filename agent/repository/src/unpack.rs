@@ -1,4 +1,4 @@
-//! Putting a base backup back onto a disk, with all that it is an increment of.
+//! Restores a base backup, and the backups that it depends on, into a data directory.
 
 use crate::blocks::{self, Seed};
 use crate::catalogue::{Catalogue, hash_of};
@@ -18,21 +18,21 @@ use std::io::Write;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// Parts that are fetched ahead.
+/// The number of parts fetched ahead.
 const AHEAD: usize = 3;
-/// Longer than any sensible chain: what is longer is a ring.
+/// The maximum chain length. A longer chain is assumed to be a cycle.
 const CHAIN_MAX: usize = 10_000;
 
-/// What was unpacked.
+/// The number of files and bytes restored.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Unpacked {
     pub files: u64,
     pub bytes: u64,
-    /// Of the bytes, those that were there already.
+    /// The bytes that were available locally and did not need restoring.
     pub kept: u64,
 }
 
-/// Where a backup is restored to.
+/// The destination of a restore.
 #[derive(Debug, Clone)]
 pub struct Destination<'a> {
     /// An existing directory. It must be empty or contain an interrupted restore, unless `delta` is set.
@@ -44,10 +44,11 @@ pub struct Destination<'a> {
 }
 
 /// Restores `backup` with the backups that it depends on. All content is verified before it is written. The control
-/// file comes last, so an interrupted restore cannot be started; `ready` is called before that, to prepare the recovery.
+/// file comes last, so no server can start on an interrupted restore. `ready` is called before that, to configure the
+/// recovery.
 ///
 /// # Errors
-/// The destination is not usable, an object is missing or damaged, or a file cannot be written.
+/// Fails if the destination is not usable, an object is missing or damaged, or a file cannot be written.
 pub async fn restore(
     repository: &Repository,
     backup: &Catalogue,
@@ -108,7 +109,7 @@ pub async fn restore(
         None => extract_archives(repository, &chain, &destination, links, progress).await?,
     };
     ready(into).map_err(refused)?;
-    // It may wait long for the disk.
+    // Flushing can block for a long time.
     let (whole, places) = (into.to_owned(), places.to_vec());
     let finished = tokio::task::spawn_blocking(move || over::finish(&whole, &places)).await;
     finished
@@ -117,10 +118,7 @@ pub async fn restore(
     Ok(done)
 }
 
-/// [`restore`] without `delta` and `seed`.
-///
-/// # Errors
-/// As [`restore`].
+/// Calls [`restore`] without `delta` and `seed`.
 pub async fn restore_into(
     repository: &Repository,
     backup: &Catalogue,
@@ -145,10 +143,7 @@ pub async fn restore_into(
     .await
 }
 
-/// [`restore`] with `delta`.
-///
-/// # Errors
-/// As [`restore`].
+/// Calls [`restore`] with `delta`.
 pub async fn restore_over(
     repository: &Repository,
     backup: &Catalogue,
@@ -210,7 +205,7 @@ async fn extract_archives(
                 increment::make_whole(into, &unpacker.changed).map_err(failed)?;
             }
         }
-        // It may wait for the disk.
+        // Flushing can block.
         let flush = unpacker.flush;
         tokio::task::spawn_blocking(move || flush.finish())
             .await
@@ -228,7 +223,7 @@ async fn extract_archives(
     Ok(done)
 }
 
-/// Where the links to the tablespaces are: they stay.
+/// Returns the paths of the tablespace links, which must not be removed.
 fn links_of(into: &Path, places: &[Placed]) -> BTreeSet<PathBuf> {
     let folder = into.join(tablespaces::FOLDER);
     places
@@ -237,7 +232,7 @@ fn links_of(into: &Path, places: &[Placed]) -> BTreeSet<PathBuf> {
         .collect()
 }
 
-/// The backup with all that it is an increment of, the full one first.
+/// Reads the metadata of the backup's ancestors. Returns the chain, starting with the full backup.
 async fn chain_of(repository: &Repository, backup: &Catalogue) -> Result<Vec<Catalogue>, Error> {
     let line = Line::new(&backup.cluster, backup.system_id);
     let mut chain = vec![backup.clone()];
@@ -291,15 +286,15 @@ async fn unpack(
 
 struct Unpacker {
     into: PathBuf,
-    /// There may be files already.
+    /// The destination may already have files.
     is_over: bool,
     is_increment: bool,
     is_last: bool,
     open: Option<Target>,
     links: Links,
-    /// Every path of the archive, as it is on the disk.
+    /// The destination path of every entry in the archive.
     listed: BTreeSet<PathBuf>,
-    /// Files of which the archive has only what changed.
+    /// The files that the archive has as `INCREMENTAL.` files.
     changed: BTreeSet<String>,
     flush: EarlyFlush,
     done: Unpacked,
@@ -309,7 +304,7 @@ enum Target {
     Whole(File),
     Compared(Compared),
     Changed(Increment),
-    /// The control file of all but the last archive, and what is in a tablespace that was dropped since.
+    /// The control file of any archive but the last, or a file in a tablespace that was dropped later.
     Nothing,
 }
 
@@ -326,7 +321,8 @@ impl Unpacker {
             return Ok(Target::Changed(changed));
         }
         let path = match entry.path.as_str() {
-            // It would let the server start before its recovery is prepared, and what does not belong there is gone.
+            // Under its real name, the control file would let the server start before recovery is configured and extra
+            // files are removed.
             CONTROL_FILE => self.into.join(NEXT_CONTROL_FILE),
             path => self.into.join(path),
         };

@@ -13,14 +13,14 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 
-/// Parts that are held uncompressed.
+/// The maximum number of parts held uncompressed in memory.
 const COMPRESSING: usize = 3;
-/// Parts that are uploaded concurrently, as long as they fit into `UPLOAD_BYTES`.
+/// The maximum number of concurrent uploads, as long as they fit into `UPLOAD_BYTES`.
 const STREAMS: usize = 16;
 const UPLOAD_BYTES: u32 = 64 << 20;
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 
-/// Where the objects of one backup go.
+/// The repositories and key prefix that one backup is written to.
 #[derive(Clone)]
 pub(crate) struct Stores {
     pub repositories: Arc<Vec<Repository>>,
@@ -30,7 +30,7 @@ pub(crate) struct Stores {
     pub outage: Duration,
 }
 
-/// An object, in the form of each repository.
+/// An object, encoded separately for each repository.
 struct Sealed {
     key: String,
     hash: String,
@@ -56,7 +56,7 @@ impl Stores {
         Ok(Sealed { key, hash, objects })
     }
 
-    /// Returns the size in the first repository.
+    /// Uploads the object to every repository. Returns its stored size in the first.
     async fn upload(&self, sealed: &Sealed) -> Result<u64, Error> {
         for (repository, object) in self.repositories.iter().zip(&sealed.objects) {
             let create = || repository.create_sealed(&sealed.key, object.clone(), &sealed.hash);
@@ -100,7 +100,7 @@ pub(crate) async fn persistently<T, F: Future<Output = Result<T, Error>>>(
 }
 
 pub(crate) struct Uploads {
-    /// Durable in every repository.
+    /// The parts that are durable in every repository.
     pub parts: Vec<Part>,
     pub stored_bytes: u64,
     in_flight: VecDeque<JoinHandle<Result<(Part, u64), Error>>>,
@@ -114,7 +114,7 @@ struct Shared {
 }
 
 impl Uploads {
-    /// Continues after `parts`.
+    /// Starts numbering after the existing `parts` of a resumed backup.
     pub(crate) fn new(parts: Vec<Part>, stored_bytes: u64) -> Uploads {
         Uploads {
             parts,

@@ -1,4 +1,6 @@
-//! Archived WAL: put, so that it may be asked for twice and never overwrites; get, so that only what was verified comes out.
+//! Stores and fetches archived WAL files.
+//!
+//! Invariants: storing is idempotent and never overwrites intact content. Fetching returns only verified content.
 
 use crate::envelope::{Header, Kind, hash};
 use crate::error::Error;
@@ -16,27 +18,27 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
-/// A file of `pg_wal` with its content; cheap to clone.
+/// A validated file from `pg_wal`, with its content. It is cheap to clone.
 #[derive(Debug, Clone)]
 pub struct WalFileContent {
     pub name: WalName,
     content: Arc<Vec<u8>>,
     hash: Arc<str>,
-    /// Bytes of a segment; 0 for other files.
+    /// The segment size, or 0 for other files.
     pub segment_bytes: u64,
 }
 
-/// Who writes.
+/// The node that archives a file, and the incarnation that it archives into.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Source {
     pub line: Line,
     /// The node's name.
     pub node: String,
-    /// The newest epoch that it knows of.
+    /// The newest epoch known to the node.
     pub epoch: u64,
-    /// Its wall clock, for people.
+    /// The node's wall clock time, which is informational.
     pub now: String,
-    /// It lies beyond the point where the cluster left its timeline: it is kept, and apart.
+    /// The file is past the point where the cluster left its timeline, so it is stored separately under `diverged/`.
     pub diverged: bool,
 }
 
@@ -50,20 +52,20 @@ impl Source {
     }
 }
 
-/// What became of a put.
+/// The outcome of archiving a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stored {
-    /// It was written; so many bytes in the store.
+    /// The file was written, with this stored size.
     Written(u64),
-    /// The same content was there.
+    /// The same content was already archived.
     Already,
-    /// What was there was damaged: this came in its place, so many bytes in the store.
+    /// The file replaced a damaged object, with this stored size.
     Mended(u64),
     /// This copy is damaged, and another node has archived an intact one.
     Superseded(Damage),
 }
 
-/// What came out.
+/// A verified file from the archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetched {
     pub header: Header,
@@ -71,10 +73,10 @@ pub struct Fetched {
 }
 
 impl Fetched {
-    /// Makes a file of the content.
+    /// Writes the content to a file.
     ///
     /// # Errors
-    /// It cannot be written; a part of it may be there.
+    /// A failed write may leave a partial file.
     pub fn write_to(&self, path: &Path) -> std::io::Result<()> {
         let mut file = File::create(path)?;
         self.content
@@ -84,10 +86,10 @@ impl Fetched {
 }
 
 impl WalFileContent {
-    /// Checks that a file is what its name says.
+    /// Checks that a file's content matches its name and system identifier.
     ///
     /// # Errors
-    /// [`Error::Refused`].
+    /// Returns [`Error::Refused`] if it does not.
     pub fn check(name: WalName, system_id: SystemId, content: Vec<u8>) -> Result<WalFileContent, Error> {
         let mut segment_bytes = 0;
         match name {
@@ -116,7 +118,7 @@ impl WalFileContent {
         })
     }
 
-    /// The first invalid record of a segment. Records that cross its boundaries are not checked.
+    /// Returns the first invalid record of a segment. Records that cross its boundaries are not checked.
     #[must_use]
     pub fn damage(&self) -> Option<Damage> {
         let WalName::Segment(segment) = self.name else {
@@ -129,19 +131,19 @@ impl WalFileContent {
         &self.content
     }
 
-    /// The memory of its content, to be used again; `None` while somebody else reads it.
+    /// Returns the content's buffer for reuse, or `None` if a clone still uses it.
     #[must_use]
     pub fn into_memory(self) -> Option<Vec<u8>> {
         Arc::into_inner(self.content)
     }
 
-    /// BLAKE3 of the content, in hexadecimal.
+    /// Returns the BLAKE3 hash of the content, in hexadecimal.
     #[must_use]
     pub fn hash(&self) -> &str {
         &self.hash
     }
 
-    /// Whether it is a history without content: it stands for a timeline number that nobody uses.
+    /// Returns whether this is an empty history file, which stands in for an unused timeline number.
     #[must_use]
     pub fn is_placeholder(&self) -> bool {
         let WalName::History(timeline) = self.name else {
@@ -173,23 +175,21 @@ impl WalFileContent {
 }
 
 impl Repository {
-    /// This repository with a data key for WAL, where it is encrypted at all. To be called once by whoever archives.
-    ///
-    /// # Errors
-    /// The key cannot be written.
+    /// Returns a handle that encrypts with a new data key for WAL, if the repository is encrypted. An archiver calls
+    /// this once.
     pub async fn for_wal(&self, line: &Line) -> Result<Repository, Error> {
         self.encrypting(line, "wal").await
     }
 
-    /// Archives a file. Comes back when it is durable. Safe to repeat: what is there with the same content counts as done, and
-    /// what is there and damaged is put right.
+    /// Archives a file, and returns once it is durable. Idempotent: an existing object with the same content counts as
+    /// success, and a damaged one is repaired.
     ///
     /// # Errors
-    /// [`Error::Different`] if other content is there: nothing is overwritten, the file goes into quarantine. Any other
-    /// error means that it may or may not be there: ask again.
+    /// Returns [`Error::Different`] if other content exists. Nothing is overwritten then, and the file is saved in
+    /// quarantine. After any other error the file may or may not be stored, so retry.
     pub async fn put_wal(&self, file: &WalFileContent, source: &Source) -> Result<Stored, Error> {
         let key = file.key(source);
-        // A look first: on all nodes but the quickest it is there, and a look costs less than compressing in vain.
+        // Check first. On all nodes but the fastest the object already exists, and a check is cheaper than compressing.
         match self.same_content(&key, file).await {
             Ok(same) => return self.settled(same, &key, file, source).await,
             Err(error) if error.is_missing() => {}
@@ -203,7 +203,7 @@ impl Repository {
             Err(error) => return Err(error),
         }
         let (created, bytes) = self.write(key.clone(), file, source).await?;
-        // A store is not taken at its word, neither for "done" nor for "it is there": the server lets go of the file.
+        // Confirm the result, whatever the store replied, because the server recycles the file afterward.
         let same = match self.same_content(&key, file).await {
             Err(error) if error.is_missing() => return Err(self.forgetful(&key)),
             same => same?,
@@ -240,10 +240,10 @@ impl Repository {
         }
     }
 
-    /// Whether a file is archived already, with this very content.
+    /// Returns whether the file is already archived with the same content.
     ///
     /// # Errors
-    /// The store cannot tell, or what is there is damaged.
+    /// Fails if the store is unavailable or the object is damaged.
     pub async fn has_wal(&self, file: &WalFileContent, source: &Source) -> Result<bool, Error> {
         match self.same_content(&file.key(source), file).await {
             Ok(found) => Ok(found.is_none()),
@@ -252,7 +252,7 @@ impl Repository {
         }
     }
 
-    /// `None` if the object has the file's content; otherwise the hash of what it has.
+    /// Returns the stored object's hash if its content differs from the file's.
     async fn same_content(&self, key: &str, file: &WalFileContent) -> Result<Option<String>, Error> {
         let header = self.header(key).await?;
         let same = header.hash == *file.hash && header.bytes == file.content.len() as u64;
@@ -275,7 +275,7 @@ impl Repository {
         let quarantine = source
             .line
             .quarantine(&file.name.to_string(), &source.node, &file.hash);
-        // Written once: the name has the hash in it.
+        // The key includes the hash, so retries do not create more copies.
         self.write(quarantine.clone(), file, source).await?;
         Err(Error::Different {
             repository: self.name().to_owned(),
@@ -297,7 +297,7 @@ impl Repository {
             .await
     }
 
-    /// The same in place of what is damaged.
+    /// Replaces a damaged object with the file.
     pub(crate) async fn replace_by(
         &self,
         key: &str,
@@ -309,10 +309,10 @@ impl Repository {
             .await
     }
 
-    /// Fetches a segment or a history by name, verified.
+    /// Fetches and verifies a segment or history file.
     ///
     /// # Errors
-    /// [`Error::Missing`] only if the store was reached, is the right one, and has no such object.
+    /// Returns [`Error::Missing`] only if the store was reachable, holds this repository, and has no such object.
     pub async fn get_wal(&self, line: &Line, name: WalName) -> Result<Fetched, Error> {
         let key = match name {
             WalName::Segment(segment) => line.segment(segment),

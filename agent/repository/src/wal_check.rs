@@ -14,7 +14,7 @@ const CHECKSUM_AT: usize = 20;
 /// `XLOG_SWITCH` of `RM_XLOG_ID`. The rest of its segment is never read.
 const SWITCH: (u8, u8) = (0, 0x40);
 
-/// The first place at which recovery would stop.
+/// The first position at which recovery would stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("WAL is damaged at {at}: {fault}")]
 pub struct Damage {
@@ -22,7 +22,7 @@ pub struct Damage {
     pub fault: Fault,
 }
 
-/// An incomplete segment also ends with an invalid length or page header.
+/// The kind of damage. An incomplete segment also ends with an invalid length or page header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     #[error("incorrect record checksum")]
@@ -33,13 +33,13 @@ pub enum Fault {
     PageHeader,
 }
 
-/// A record that continues on the next page.
+/// The checksum state of a record that is being read. `left` is its number of unread bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
-    /// `None` if it began in a segment that was not checked.
+    /// `None` if the record began in a segment that was not checked.
     start: Option<Lsn>,
     header: Vec<u8>,
-    /// Of the bytes after the header.
+    /// The CRC of the bytes after the header.
     checksum: u32,
     left: usize,
 }
@@ -86,11 +86,11 @@ fn number<const BYTES: usize>(bytes: &[u8], at: usize) -> u64 {
     })
 }
 
-/// Checks the segment that begins at `start`. `before` is the result for the previous segment; without it, a record that
-/// began there is skipped.
+/// Checks the segment that begins at `start`. `before` is the result for the previous segment; without it, a record
+/// that began there is skipped.
 ///
 /// # Errors
-/// The first damage.
+/// Returns the first damage.
 pub fn check_records(
     start: Lsn,
     content: &[u8],
@@ -128,7 +128,7 @@ pub fn check_records(
             let mut record = match (open.take(), number::<4>(page, at) as usize) {
                 (Some(record), _) => record,
                 (None, length) if length >= RECORD_HEADER => Record::new(Some(lsn(offset + at)), length),
-                // The skipped rest of a record was short enough to be that of a switch.
+                // The skipped remainder was short enough to belong to a switch record.
                 (None, 0)
                     if index == 0
                         && continues
@@ -160,7 +160,8 @@ pub fn check_records(
     Ok(open.map(|record| OpenRecord { next_segment, record }))
 }
 
-/// The same result as [`check_records`], given `alone`, its result without `before`. Usually reads only the first pages.
+/// Returns the same result as [`check_records`], given `alone`, its result without `before`. Usually reads only the
+/// first pages.
 pub(crate) fn check_continuation(
     start: Lsn,
     content: &[u8],
@@ -183,7 +184,8 @@ pub(crate) mod tests {
     const PAGE: usize = 8192;
     pub(crate) const SEGMENT: usize = 1 << 20;
 
-    /// Two segments of timeline 1 from `start`, filled with records of these lengths by turns, and the records' positions.
+    /// Returns two segments of timeline 1 from `start`, and their records' positions. The record lengths cycle through
+    /// `lengths`.
     pub(crate) fn wal(start: u64, system_id: u64, lengths: &[usize]) -> (Vec<u8>, Vec<usize>) {
         let (mut bytes, mut positions) = (Vec::new(), Vec::new());
         let begin_page = |bytes: &mut Vec<u8>, left: usize| {

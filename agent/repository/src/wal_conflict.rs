@@ -1,4 +1,5 @@
-//! Two nodes have different content for one WAL segment. If damage explains the difference, the intact copy wins.
+//! Resolves conflicts in which two nodes have different content for one WAL segment. If damage explains the difference,
+//! the intact copy wins.
 
 use crate::error::Error;
 use crate::mending::Mending;
@@ -13,11 +14,11 @@ use agent_core::pg::Lsn;
 enum Intact {
     Ours(Damage),
     Archived(Damage),
-    /// They differ only after a switch record, where nothing is read.
+    /// The copies differ only after a switch record, where nothing is read.
     Both,
 }
 
-/// The archived WAL around a segment. It has the other parts of the records that cross the segment's boundaries.
+/// The archived WAL around a segment, which holds the other parts of the records that cross its boundaries.
 #[derive(Default)]
 struct Neighbors {
     before: Option<OpenRecord>,
@@ -39,8 +40,8 @@ impl Neighbors {
     }
 }
 
-/// Which copy is the intact version of the other. `None` if both or neither are valid, or if they differ before the damage:
-/// two servers may then have written under one name.
+/// Determines which copy is the intact version of the other. Returns `None` if both or neither are valid, or if they
+/// differ before the damage: two servers may then have written under one name.
 fn intact(start: Lsn, ours: &[u8], archived: &[u8], neighbors: &Neighbors) -> Option<Intact> {
     let differs = |(one, other): (&u8, &u8)| one != other;
     let first = ours.iter().zip(archived).position(differs)?;
@@ -67,14 +68,14 @@ fn intact(start: Lsn, ours: &[u8], archived: &[u8], neighbors: &Neighbors) -> Op
     }
 }
 
-/// `xlp_rem_len` of the first page.
+/// Returns `xlp_rem_len` of the first page.
 fn continued_bytes(segment: &[u8]) -> usize {
     let field = segment.get(16..).and_then(<[u8]>::first_chunk);
     field.map_or(0, |field| u32::from_le_bytes(*field) as usize)
 }
 
 impl Repository {
-    /// `None` if the conflict with the object `key` needs an operator.
+    /// Resolves a conflict between `file` and the object `key`. Returns `None` if it needs an operator.
     pub(crate) async fn resolve_conflict(
         &self,
         key: &str,
@@ -92,7 +93,7 @@ impl Repository {
             Err(error) if error.is_outage() => return Err(error),
             Err(_) => return Ok(None),
         };
-        // Another node has repaired it meanwhile.
+        // Another node has repaired the object meanwhile.
         if archived == file.content() {
             return Ok(Some(Stored::Already));
         }
@@ -109,7 +110,7 @@ impl Repository {
         }
     }
 
-    /// A segment that cannot be read is left out. The archiver's next attempt may find it.
+    /// Fetches the adjacent segments. One that cannot be read is omitted; the archiver's next attempt may find it.
     async fn neighbors(&self, segment: Segment, bytes: u64, source: &Source) -> Neighbors {
         let read = |number: Option<u64>| async move {
             let name = WalName::Segment(Segment::numbered(segment.timeline, number?, bytes));

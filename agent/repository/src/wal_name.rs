@@ -1,23 +1,23 @@
-//! The names of files in `pg_wal` that a server archives.
+//! Parses and formats the names of the files in `pg_wal` that a server archives.
 
 use agent_core::pg::{Lsn, TimelineId};
 use std::fmt;
 
-/// A WAL segment by name.
+/// The name of a WAL segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Segment {
     pub timeline: TimelineId,
-    /// The middle and the last eight digits of the name.
+    /// The middle eight digits of the name. `part` is the last eight.
     pub log: u32,
     pub part: u32,
 }
 
-/// What an archived file is, by its name.
+/// The name of an archived file, by kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WalName {
     /// `000000010000000000000003`
     Segment(Segment),
-    /// `000000010000000000000003.partial`: where a timeline was left.
+    /// `000000010000000000000003.partial`, the last segment of a timeline.
     Partial(Segment),
     /// `00000002.history`
     History(TimelineId),
@@ -26,7 +26,7 @@ pub enum WalName {
 }
 
 impl WalName {
-    /// Reads a file name; `None` for what no server archives.
+    /// Parses a file name. Returns `None` for any name that PostgreSQL does not archive.
     #[must_use]
     pub fn parse(name: &str) -> Option<WalName> {
         if let Some(stem) = name.strip_suffix(".history") {
@@ -61,7 +61,7 @@ impl fmt::Display for Segment {
 }
 
 impl Segment {
-    /// Reads 24 hexadecimal digits.
+    /// Parses 24 hexadecimal digits.
     #[must_use]
     pub fn parse(name: &str) -> Option<Segment> {
         if name.len() != 24 || !name.is_ascii() {
@@ -74,11 +74,11 @@ impl Segment {
         })
     }
 
-    /// The segment number `number` of `timeline`, counted from the first byte of WAL.
+    /// Returns segment `number` of `timeline`, counted from LSN 0.
     #[must_use]
     pub fn numbered(timeline: TimelineId, number: u64, segment_bytes: u64) -> Segment {
         let per_log = (1 << 32) / segment_bytes;
-        // A number that does not fit belongs to WAL of more than 2^64 bytes, which there is not.
+        // A number that does not fit would be beyond the 64-bit LSN range.
         Segment {
             timeline,
             log: u32::try_from(number / per_log).unwrap_or(u32::MAX),
@@ -86,13 +86,13 @@ impl Segment {
         }
     }
 
-    /// Its number, counted from the first byte of WAL.
+    /// Returns the segment's number, counted from LSN 0.
     #[must_use]
     pub fn number(self, segment_bytes: u64) -> u64 {
         u64::from(self.log) * ((1 << 32) / segment_bytes) + u64::from(self.part)
     }
 
-    /// Its first byte.
+    /// Returns the LSN of the segment's first byte.
     #[must_use]
     pub fn start(self, segment_bytes: u64) -> Lsn {
         Lsn(self.number(segment_bytes).saturating_mul(segment_bytes))

@@ -1,47 +1,49 @@
-//! The records in a segment of WAL, one after the other, as far as anybody here wants to know of them.
+//! Iterates over the records in a WAL segment, and decodes the few fields that pgctl needs. Checksums are not verified.
 
-/// Bytes of the header of a segment's first page, and of every other page.
+/// The header size of a segment's first page. The other pages have the short header.
 pub(crate) const FIRST_HEADER: usize = 40;
 pub(crate) const HEADER: usize = 24;
-/// `XLP_FIRST_IS_CONTRECORD`: the page begins with the rest of a record.
+/// `XLP_FIRST_IS_CONTRECORD`: the page begins with the continuation of a record.
 pub(crate) const CONTINUES: u16 = 1;
 /// `XLP_LONG_HEADER`
 pub(crate) const LONG_HEADER: u16 = 2;
-/// Bytes of a record's header, and where in it the transaction and the kind are.
+/// The size of a record's header, followed by the offsets of its fields.
 const RECORD: usize = 24;
 const XID_AT: usize = 4;
 pub(crate) const INFO_AT: usize = 16;
 pub(crate) const MANAGER_AT: usize = 17;
-/// What is given of a record at most. One that makes a tablespace is no longer: its path is of 1024 bytes at most.
+/// The maximum number of bytes returned per record. That covers a tablespace creation, whose path has at most 1024
+/// bytes.
 const RECORD_MAX: usize = 1200;
 pub(crate) const ALIGNMENT: usize = 8;
 
-/// A record.
+/// The leading bytes of a WAL record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Record {
-    /// Where it begins, from the beginning of the segment.
+    /// The record's offset in the segment.
     pub at: usize,
-    /// Its bytes, as far as they are of interest and in this segment.
+    /// Up to `RECORD_MAX` bytes of the record, as far as they are in this segment.
     pub bytes: Vec<u8>,
-    /// Whether the next segment has more of them that are.
+    /// Whether some of those bytes are in the next segment.
     pub is_cut_off: bool,
 }
 
-/// Which part of the server wrote the record (`xl_rmid`), and what kind of its records it is.
+/// Returns a record's resource manager (`xl_rmid`) and its type within that manager.
 pub(crate) fn kind(record: &[u8]) -> Option<(u8, u8)> {
     Some((*record.get(MANAGER_AT)?, record.get(INFO_AT)? & 0xf0))
 }
 
-/// The transaction that wrote the record; 0 for none.
+/// Returns the ID of the transaction that wrote the record, or 0 for none.
 pub(crate) fn xid(record: &[u8]) -> Option<u32> {
     let four = record.get(XID_AT..)?.first_chunk::<4>()?;
     Some(u32::from_le_bytes(*four))
 }
 
-/// The data of a record that changes no page, as far as they are there, and how long they are.
+/// Returns the available main data of a record without block references, and its full length.
 pub(crate) fn data(record: &[u8]) -> Option<(&[u8], usize)> {
     let mut rest = record.get(RECORD..)?;
-    // What comes before them: an origin, the transaction; then how long they are.
+    // Skip the replication origin (253) and the top-level XID (252). The data length follows in short (255) or long
+    // (254) form.
     loop {
         let (kind, after) = rest.split_first()?;
         match kind {
@@ -60,7 +62,7 @@ pub(crate) fn data(record: &[u8]) -> Option<(&[u8], usize)> {
     }
 }
 
-/// The records in the pages of a segment, one after the other.
+/// Reads the records of a segment in order.
 pub(crate) struct Pages<'a> {
     bytes: &'a [u8],
     page: usize,
@@ -72,7 +74,7 @@ impl<'a> Pages<'a> {
         let four = |at: usize| bytes.get(at..at + 4).and_then(|four| four.try_into().ok());
         let page = four(36).map_or(0, u32::from_le_bytes);
         let page = usize::try_from(page).unwrap_or(0);
-        // What is no segment has no records.
+        // Content that is not a WAL segment has no records.
         let known = page.is_power_of_two() && page >= 1024;
         Pages {
             bytes,
@@ -81,7 +83,7 @@ impl<'a> Pages<'a> {
         }
     }
 
-    /// The flags of the page that begins at `at`, and how much of a record goes on there.
+    /// Returns the flags of the page at offset `at`, and the remaining length of the record that continues on it.
     fn flags(&self, at: usize) -> (u16, usize) {
         let header = self.bytes.get(at..at + HEADER).unwrap_or(&[0; HEADER]);
         let rest = u32::from_le_bytes([header[16], header[17], header[18], header[19]]);
@@ -91,7 +93,7 @@ impl<'a> Pages<'a> {
         )
     }
 
-    /// Steps over the header if a page begins here; whether a record goes on there.
+    /// Skips the page header, if positioned at one. Returns `false` if that page does not continue a record.
     fn step_over_header(&mut self) -> bool {
         if !self.at.is_multiple_of(self.page) {
             return true;
@@ -105,7 +107,8 @@ impl<'a> Pages<'a> {
         flags & CONTINUES != 0
     }
 
-    /// Takes `length` bytes, of which at most [`RECORD_MAX`] are given; fewer where the segment ends, or the record was given up.
+    /// Consumes `length` bytes, or up to the end of the segment, and returns at most [`RECORD_MAX`] of them. The flag
+    /// is `false` if the record was abandoned.
     fn take(&mut self, length: usize) -> (Vec<u8>, bool) {
         let mut taken = Vec::new();
         let mut left = length;
@@ -113,7 +116,7 @@ impl<'a> Pages<'a> {
             let begins = self.at.is_multiple_of(self.page) && left < length;
             let before = self.at;
             if !self.step_over_header() && begins {
-                // The server has died within the record, and has written another one over its rest.
+                // The server crashed within the record, and wrote another one over its remainder.
                 self.at = before;
                 return (taken, false);
             }
@@ -130,7 +133,7 @@ impl<'a> Pages<'a> {
         (taken, true)
     }
 
-    /// What the segment begins with, if that is the rest of a record.
+    /// Returns the continuation of the previous segment's last record, if the segment begins with one.
     pub(crate) fn rest_of_a_record(&mut self) -> Vec<u8> {
         if self.at >= self.bytes.len() {
             return Vec::new();
@@ -144,7 +147,6 @@ impl<'a> Pages<'a> {
         rest
     }
 
-    /// The next record.
     pub(crate) fn record(&mut self) -> Option<Record> {
         loop {
             self.at = self.at.next_multiple_of(ALIGNMENT);
@@ -155,7 +157,7 @@ impl<'a> Pages<'a> {
             let four = self.bytes.get(self.at..self.at + 4)?;
             let length = u32::from_le_bytes([four[0], four[1], four[2], four[3]]);
             let length = usize::try_from(length).ok()?;
-            // Behind the last record there is nothing.
+            // Only zeros follow the last record.
             if length < RECORD {
                 return None;
             }
@@ -180,7 +182,7 @@ pub(crate) mod tests {
     pub(crate) const PAGE: usize = 8192;
     pub(crate) const SEGMENT: usize = 3 * PAGE;
 
-    /// Two segments with these records, the first of them after `gap` bytes of others.
+    /// Returns two segments with these records, preceded by `gap` bytes of filler records.
     pub(crate) fn wal(gap: usize, records: &[Vec<u8>]) -> (Vec<u8>, Vec<u8>) {
         let mut bytes: Vec<u8> = Vec::new();
         let all: Vec<Vec<u8>> = filler(gap).into_iter().chain(records.iter().cloned()).collect();
@@ -226,7 +228,7 @@ pub(crate) mod tests {
         record
     }
 
-    /// Records of others that take up so many bytes, all in all and with what is between them.
+    /// Returns unrelated records that occupy about `bytes`.
     pub(crate) fn filler(bytes: usize) -> Vec<Vec<u8>> {
         let one = record(10, 0, &[7; 22]);
         assert_eq!(one.len(), 48);

@@ -1,8 +1,8 @@
-//! Where in the archived WAL a target is.
+//! Locates a recovery target in the archived WAL.
 //!
-//! The server knows when it comes there. But which backup is the newest before a transaction or a restore point, and along
-//! which timeline a recovery goes that ends before a failover, has to be known before it begins: one that ends before the
-//! timeline begins that it was told to follow writes a history in which that one is left before it begins.
+//! The server recognizes the target when it gets there, but two choices must be made before it starts: the newest
+//! backup before a transaction or restore point, and the timeline of a target before a failover. If recovery ends
+//! before its target timeline begins, PostgreSQL writes a history in which that timeline ends before it starts.
 
 use crate::abandoned::{TimelineNote, check_timeline};
 use crate::catalogue::{Catalogue, complete};
@@ -17,34 +17,36 @@ use agent_core::pg::{Lsn, TimelineId};
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, StreamExt};
 
-/// How many bytes of segments are read at once, and how many segments at most.
+/// Limits on the segments that are read concurrently.
 const AT_ONCE_BYTES: u64 = 64 << 20;
 const AT_ONCE_MOST: u64 = 4;
 /// `RM_XLOG_ID`, `XLOG_RESTORE_POINT`
 const RESTORE_POINT: (u8, u8) = (0, 0x70);
-/// `RM_XACT_ID`. Its kinds share their bits with a flag.
+/// The resource manager of transactions. Its record types share their byte with a flag, which `WITHOUT_FLAG` masks.
 const TRANSACTIONS: u8 = 1;
 const WITHOUT_FLAG: u8 = 0x70;
 const COMMIT: u8 = 0;
 const ABORT: u8 = 0x20;
 const COMMIT_PREPARED: u8 = 0x30;
 const ABORT_PREPARED: u8 = 0x40;
-/// From 1970 to 2000, where the server's clock begins.
+/// PostgreSQL's timestamp epoch, 2000-01-01, in Unix milliseconds.
 const CLOCK_BEGINS_MS: i64 = 946_684_800_000;
 
-/// Where a recovery ends.
+/// The timeline and position at which a recovery ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Whereabouts {
     pub timeline: TimelineId,
-    /// The record at which it does so at the latest; `None` if it is not before any change of timeline, or is not archived.
+    /// The latest record at which recovery stops. `None` if the target does not precede a timeline switch, or is not
+    /// archived.
     pub at: Option<Lsn>,
 }
 
-/// [`crate::plan()`], after a look into the WAL where that is needed: it may read all that is archived since the oldest backup,
-/// newest first, for a transaction or a restore point. `tell` is given the name of each segment.
+/// Like [`crate::plan()`], but first searches the archived WAL for the target if necessary. For a transaction or
+/// restore point, it may read all WAL since the oldest backup, newest first. Calls `tell` with the name of each segment
+/// read.
 ///
 /// # Errors
-/// Why there is no plan.
+/// Explains why the restore cannot be planned.
 pub async fn plan_by_wal(
     repository: &Repository,
     line: &Line,
@@ -57,7 +59,7 @@ pub async fn plan_by_wal(
         async move {
             match repository.get_wal(line, WalName::Segment(segment)).await {
                 Ok(fetched) => Ok(Some(fetched.content)),
-                // The target may be in any other one.
+                // Skip the segment, because the target may be in another one.
                 Err(error) if error.is_missing() || matches!(error, Error::Damaged { .. }) => Ok(None),
                 Err(error) => Err(error),
             }
@@ -84,7 +86,7 @@ pub(crate) async fn plan_reading(
     };
     let found = match locate(read, backups, inventory, wish, tell).await {
         Ok(found) => found,
-        // It is no reason not to restore: the server finds these by itself.
+        // The restore can proceed, because the server finds a time or LSN without this search.
         Err(_) if matches!(wish.target, Target::Time(_) | Target::Lsn(_)) => None,
         Err(error) => return Err(Unplannable::Unread(error.to_string())),
     };
@@ -94,8 +96,8 @@ pub(crate) async fn plan_reading(
     })
 }
 
-/// Why a server that follows a plan to a moment would not know where to stop: nothing is archived that was committed later. `None`
-/// where something is, and where that could not be read.
+/// Returns an error if a plan has a time target and no later commit is archived, because the server could then not
+/// determine where to stop. Returns `None` if there is one, or if the WAL could not be read.
 pub async fn nothing_later(
     repository: &Repository,
     line: &Line,
@@ -129,7 +131,7 @@ pub async fn nothing_later(
 
 pub(crate) type Read<'a> = dyn Fn(Segment) -> BoxFuture<'a, Result<Option<Vec<u8>>, Error>> + Sync + 'a;
 
-/// `None` where it makes no difference.
+/// Searches for the target. Returns `None` if its location cannot affect the plan.
 pub(crate) async fn locate(
     read: &Read<'_>,
     backups: &[Catalogue],
@@ -194,7 +196,7 @@ pub(crate) async fn locate(
     }))
 }
 
-/// Looks through the WAL of a line, backwards.
+/// A backward search through the WAL of one timeline history.
 struct Search<'a, 'r> {
     read: &'a Read<'r>,
     tell: &'a (dyn Fn(&str) + Sync),
@@ -204,7 +206,7 @@ struct Search<'a, 'r> {
 }
 
 impl Search<'_, '_> {
-    /// The segments that are there up to that number, newest first.
+    /// Returns the archived segments up to `number`, newest first.
     fn back_from(&self, number: u64) -> Vec<Segment> {
         let bytes = self.inventory.segment_bytes;
         let spans = self.spans.iter().rev();
@@ -221,7 +223,7 @@ impl Search<'_, '_> {
             .collect()
     }
 
-    /// What the segments up to that of `end` say of the target, newest first, until `is_enough`.
+    /// Scans the WAL before `end` for the target, newest segment first, until `is_enough` returns true.
     async fn look_back(&self, end: Lsn, mut is_enough: impl FnMut(u64, Seen) -> bool) -> Result<(), Error> {
         let bytes = self.inventory.segment_bytes.max(1);
         let most = usize::try_from((AT_ONCE_BYTES / bytes).clamp(1, AT_ONCE_MOST)).unwrap_or(1);
@@ -256,8 +258,8 @@ impl Search<'_, '_> {
         Ok(())
     }
 
-    /// The transaction or restore point at which the server stops if it begins with the newest backup before that: the first
-    /// one of that name since.
+    /// Finds the target transaction or restore point. The server stops at the first match after its backup, so this
+    /// returns the first match after the newest backup that precedes a match.
     async fn newest(&self, backups: &[&Catalogue]) -> Result<Option<Lsn>, Error> {
         let mut found = None;
         self.look_back(Lsn(u64::MAX), |number, seen| {
@@ -272,8 +274,8 @@ impl Search<'_, '_> {
         Ok(found)
     }
 
-    /// Whether it is worth the look: what is older than the timeline that began there was committed before its first segment was
-    /// archived.
+    /// Returns whether the target may precede the timeline switch at `end`. Commits before a switch are older than the
+    /// archiving of the new timeline's first segment.
     fn may_be_before(&self, end: Lsn) -> bool {
         match self.target {
             Target::Lsn(lsn) => *lsn < end,
@@ -290,7 +292,7 @@ impl Search<'_, '_> {
         }
     }
 
-    /// The record at which the server stops before `end` at the latest, if it does.
+    /// Returns the latest record before `end` at which the server would stop, if any.
     async fn last_before(&self, end: Lsn) -> Result<Option<Lsn>, Error> {
         let mut found = None;
         self.look_back(end, |_, seen| {
@@ -302,10 +304,10 @@ impl Search<'_, '_> {
     }
 }
 
-/// What a segment says of a target.
+/// The result of scanning one segment for the target.
 #[derive(Debug, Default)]
 struct Seen {
-    /// Anything at all.
+    /// Whether any record is relevant to the target.
     says: bool,
     /// The first record at which the server stops.
     first: Option<Lsn>,
@@ -321,7 +323,7 @@ pub(crate) fn commit_time(record: &[u8]) -> Option<i64> {
     Some(i64::from_le_bytes(*data(record)?.0.first_chunk()?).saturating_add(CLOCK_BEGINS_MS * 1_000))
 }
 
-/// Whether the server stops at that record; `None` if it says nothing of the target.
+/// Returns whether recovery stops at this record, or `None` if the record is irrelevant to the target.
 pub(crate) fn is_reached(target: &Target, at: Lsn, record: &[u8]) -> Option<bool> {
     let (manager, info) = kind(record)?;
     let transaction = (manager == TRANSACTIONS).then_some(info & WITHOUT_FLAG);
@@ -331,7 +333,7 @@ pub(crate) fn is_reached(target: &Target, at: Lsn, record: &[u8]) -> Option<bool
         Target::Time(us) => Some(commit_time(record)? > *us),
         Target::Xid(wanted) => {
             transaction.filter(|it| [COMMIT, ABORT].contains(it))?;
-            // The server, too, has the lower half only.
+            // The server also compares only the low 32 bits.
             (u64::from(xid(record)?) == wanted & u64::from(u32::MAX)).then_some(true)
         }
         Target::Name(name) => {
@@ -370,8 +372,8 @@ pub(crate) mod tests {
         record(RESTORE_POINT.0, RESTORE_POINT.1, &data)
     }
 
-    /// Timeline 1 has segments 1 to 6, and timeline 2 goes on in the middle of segment 5. The records of a segment come after some
-    /// others, as minutes and transactions of its own number.
+    /// Timeline 1 has segments 1 to 6, and timeline 2 forks in the middle of segment 5. Each segment has commits whose
+    /// time in minutes and XID derive from its number.
     struct Scene {
         inventory: Inventory,
         wal: BTreeMap<Segment, Vec<u8>>,
@@ -393,7 +395,7 @@ pub(crate) mod tests {
                 if [3, 7].contains(&number) {
                     records.push(restore_point("nightly"));
                 }
-                // The second half is of the timeline's own.
+                // The second half of the segment is specific to its timeline.
                 records.extend(filler(SEGMENT / 2));
                 records.push(commit(own + 100 * timeline, ms + MINUTE / 2));
                 let segment = Segment::numbered(TimelineId(timeline), number, BYTES);
@@ -456,7 +458,7 @@ pub(crate) mod tests {
             (name("in 4"), None, (1, Some(4))),
             (name("in 8"), None, (2, Some(8))),
             (name("in"), None, (2, None)),
-            // The backup in 7 ended before the one in 7, so the one in 3 is not met.
+            // The backup in segment 7 precedes the restore point there, so the one in segment 3 is not reached.
             (name("nightly"), None, (2, Some(7))),
             (name("nightly"), Some(1), (1, Some(3))),
         ] {
@@ -523,7 +525,7 @@ pub(crate) mod tests {
         assert_eq!(
             before,
             Some((1, Some(4))),
-            "{half} ms later somebody has committed"
+            "a commit follows {half} ms later"
         );
         let unknown = scene.found(&Target::time_ms(4 * MINUTE + half), None).await;
         assert_eq!(unknown, Some((2, None)));

@@ -1,4 +1,4 @@
-//! A thread that writes what is unpacked, while the parts behind it are fetched, decompressed and verified.
+//! Extracts an archive on a dedicated thread, while the following parts are fetched, decompressed and verified.
 
 use crate::tar::{Visitor, Walker};
 use std::io;
@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use tokio::sync::{mpsc, oneshot};
 
-/// An archive on its way to the disk. If it is dropped before its end, nothing is written any more once that returns.
+/// A handle to the thread. Dropping it cancels the extraction and waits for the thread, so nothing is written
+/// afterward.
 pub(crate) struct Writing<V> {
     pieces: Option<mpsc::Sender<Vec<u8>>>,
     outcome: Option<oneshot::Receiver<Result<V, String>>>,
@@ -16,10 +17,7 @@ pub(crate) struct Writing<V> {
 }
 
 impl<V: Visitor + Send + 'static> Writing<V> {
-    /// Begins to take an archive apart for `visitor`.
-    ///
-    /// # Errors
-    /// The system starts no thread.
+    /// Starts a thread that parses an archive and passes its entries to `visitor`.
     pub(crate) fn begin(mut visitor: V) -> io::Result<Writing<V>> {
         let (pieces, mut arrives) = mpsc::channel::<Vec<u8>>(1);
         let (tell, outcome) = oneshot::channel();
@@ -40,7 +38,7 @@ impl<V: Visitor + Send + 'static> Writing<V> {
                     }
                 }
                 let done = done.and_then(|()| walker.finish()).map(|()| visitor);
-                // Whoever is gone has no use for it.
+                // The receiver may have been dropped.
                 let _ = tell.send(done);
             })?;
         Ok(Writing {
@@ -51,7 +49,8 @@ impl<V: Visitor + Send + 'static> Writing<V> {
         })
     }
 
-    /// Hands on the next bytes, when those before the last are written. `false`: it has failed, and [`Writing::finish`] says why.
+    /// Queues the next bytes, waiting while the queue is full. Returns `false` if the thread has failed;
+    /// [`Writing::finish`] then returns the error.
     pub(crate) async fn write(&self, piece: Vec<u8>) -> bool {
         match &self.pieces {
             Some(pieces) => pieces.send(piece).await.is_ok(),
@@ -59,10 +58,10 @@ impl<V: Visitor + Send + 'static> Writing<V> {
         }
     }
 
-    /// The archive is over. Gives the visitor back when everything is written.
+    /// Ends the input, waits until everything is written, and returns the visitor.
     ///
     /// # Errors
-    /// The visitor's, or the archive is not whole.
+    /// Fails if the visitor failed or the archive is incomplete.
     pub(crate) async fn finish(mut self) -> Result<V, String> {
         self.pieces = None;
         let outcome = self
@@ -80,7 +79,7 @@ impl<V> Drop for Writing<V> {
         self.broken_off.store(true, Ordering::Relaxed);
         self.pieces = None;
         if let Some(thread) = self.thread.take() {
-            // A panic has been told by the outcome that never came.
+            // A panic was already reported, through the closed outcome channel.
             let _ = thread.join();
         }
     }
@@ -93,7 +92,7 @@ mod tests {
     use std::sync::mpsc as blocking;
     use std::time::Duration;
 
-    /// Waits, at each header, until it may go on.
+    /// Blocks at each entry until the test lets it proceed.
     struct Slow {
         begun: blocking::Sender<()>,
         may: blocking::Receiver<()>,
@@ -126,7 +125,7 @@ mod tests {
         (Slow { begun, may, fails }, begins, go_on)
     }
 
-    /// An archive of so many empty files, without its end.
+    /// Returns an archive of `count` empty files, without the end marker.
     fn files(count: usize) -> Vec<u8> {
         (0..count)
             .flat_map(|at| crate::tar::tests::entry(&format!("f{at}"), b'0', b""))

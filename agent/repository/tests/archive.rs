@@ -1,4 +1,5 @@
-//! Archived WAL in a directory: twice, at once, damaged, differing, and in a repository that is not there.
+//! Tests WAL archiving into a directory: repeated and concurrent writes, damage, conflicts, a lost mount and a full
+//! disk.
 
 use agent_core::pg::{SystemId, TimelineId};
 use repository::{
@@ -49,7 +50,7 @@ impl Rig {
         }
     }
 
-    /// Where an object lies on the disk.
+    /// Returns the path of an object of the incarnation.
     fn path(&self, below: &str) -> PathBuf {
         self.folder.path().join("repository/demo/77").join(below)
     }
@@ -59,7 +60,7 @@ impl Rig {
         self.path(&format!("wal/{}/{}/{name}", &name[..8], &name[8..16]))
     }
 
-    /// The names below a folder of the line.
+    /// Lists the file names in a directory of the incarnation.
     fn names(&self, below: &str) -> Vec<String> {
         let Ok(entries) = fs::read_dir(self.path(below)) else {
             return Vec::new();
@@ -117,7 +118,7 @@ async fn what_was_put_comes_out_and_may_be_put_again() {
             rig.repository
                 .has_wal(&file, &rig.source(node))
                 .await
-                .expect("told")
+                .expect("checks")
         );
     }
     let reader = Repository::open(&rig.config).await.expect("opens");
@@ -207,7 +208,7 @@ async fn partial_segments_of_two_nodes_do_not_meet() {
     assert!(!rig.path_of(&segment(5, 1)).exists(), "none became a whole one");
 }
 
-/// The header of a segment, which the content's owner does not give out.
+/// Rebuilds a segment's page header, because `WalFileContent` does not expose its content.
 fn first_bytes(file: &WalFileContent) -> [u8; 40] {
     let mut bytes = [0; 40];
     bytes[0..2].copy_from_slice(&0xD110_u16.to_le_bytes());
@@ -232,13 +233,13 @@ async fn wal_beyond_a_fork_is_kept_apart() {
     let get = rig.repository.get_wal(&rig.line, file.name).await;
     assert!(
         get.is_err_and(|error| error.is_missing()),
-        "it does not pollute the line"
+        "diverged WAL is not part of the archive"
     );
     let theirs = segment(5, 2);
     rig.repository
         .put_wal(&theirs, &rig.source("n2"))
         .await
-        .expect("the line goes on");
+        .expect("archiving continues");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -383,7 +384,7 @@ async fn encrypted_wal_needs_the_key_it_was_written_with() {
     let reader = Repository::open(&rig.config).await.expect("opens");
     let fetched = reader.get_wal(&rig.line, file.name).await.expect("comes out");
     assert_eq!(fetched.header.hash, file.hash());
-    // Another start of an agent has another data key, and the same content is the same all the same.
+    // A restarted agent has a new data key, but still recognizes the same content.
     let other = Repository::open_to_write(&rig.config, None).await.expect("opens");
     let other = other.for_wal(&rig.line).await.expect("has a key");
     assert_eq!(
@@ -407,7 +408,7 @@ async fn encrypted_wal_needs_the_key_it_was_written_with() {
     assert!(!object.windows(8).any(|window| window == b"xxxxxxxx"));
 }
 
-/// A small file system of its own; taken off again at the end.
+/// A small tmpfs mount, which is unmounted on drop.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -425,7 +426,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Nothing is to be done about it here.
+        // A failure to unmount cannot be handled here.
         let _ = std::process::Command::new("umount")
             .arg("--lazy")
             .arg(&self.0)
@@ -454,7 +455,7 @@ async fn a_full_disk_takes_nothing_half_and_goes_on_once_there_is_room() {
     let files: Vec<WalFileContent> = (1..6).map(|number| segment(number, 1)).collect();
     let mut taken = 0;
     for file in &files {
-        // As often as a server asks: what a failure leaves behind must not eat the room up.
+        // Retry as the server does. Failed attempts must not leave files that use up the space.
         for _ in 0..4 {
             match repository.put_wal(file, &source).await {
                 Ok(_) => {

@@ -1,5 +1,5 @@
-//! What is said to be archived, and what can be started, is on the disk: in which order the process has files flushed and gives
-//! them their names, as strace sees it.
+//! Uses strace to check that archiving flushes a segment before giving it its final name, and flushes the directory
+//! before reporting success.
 
 use agent_core::pg::{SystemId, TimelineId};
 use repository::{Line, Repository, RepositoryConfig, Segment, Source, WalFileContent, WalName};
@@ -39,7 +39,7 @@ async fn process_that_archives() {
     std::fs::write(folder.join("answered"), "").expect("is written");
 }
 
-/// The calls that `test` makes, one line each; `None` where nobody may look.
+/// Returns the system calls that `test` makes, one per line, or `None` if strace cannot run.
 fn calls_of(test: &str, folder: &Path) -> Option<Vec<String>> {
     let out = folder.join("calls");
     let done = Command::new("strace")
@@ -82,7 +82,7 @@ fn a_segment_is_flushed_before_it_has_its_name_and_its_name_before_it_is_said_to
         content.is_some_and(|at| at < named),
         "the content is not flushed first: {calls:#?}"
     );
-    // The folder, by its own path.
+    // Find the flush of the directory itself.
     let folder = calls
         .iter()
         .skip(named)

@@ -1,4 +1,5 @@
-//! A store that fails, throttles, forgets, lies and damages: what is said to be archived is, and nothing wrong comes out.
+//! Tests WAL archiving against a store that fails, throttles, loses writes, sends wrong replies and corrupts.
+//! Acknowledged WAL must be stored, and wrong content must never be returned.
 
 #![cfg(feature = "s3")]
 
@@ -78,7 +79,7 @@ impl Rig {
     }
 }
 
-/// Only puts of WAL, and only the first one of each.
+/// Returns whether the call writes a WAL segment.
 fn of_wal(call: &Call) -> bool {
     call.asked == Asked::Put && call.key.contains("/wal/")
 }
@@ -95,7 +96,7 @@ async fn a_store_is_not_taken_at_its_word() {
         assert!(said.is_err_and(|error| !error.is_missing()), "{act:?}");
         rig.store.behave();
         let again = rig.put(&file).await.expect("the server asks again");
-        // Half of it blocks nobody for ever.
+        // A truncated object is repaired, and does not block archiving.
         let mended = matches!(again, Stored::Mended(_));
         assert_eq!(mended, act == Act::KeepHalf, "{act:?}: {again:?}");
         assert!(rig.comes_out(&file).await.expect("is there"), "{act:?}");
@@ -146,7 +147,7 @@ async fn a_full_store_says_so_and_leaves_nothing_half() {
     let said = rig.put(&segment(1, 1)).await;
     assert!(matches!(said, Err(Error::Store { .. })), "{said:?}");
     assert_eq!(rig.store.keys(), before);
-    // A bucket that cannot be written to is not opened either.
+    // A bucket that rejects writes cannot be opened for writing either.
     let opened = Repository::open_to_write(&config(&rig.store, "other"), None).await;
     assert!(opened.is_err());
 }
@@ -168,7 +169,7 @@ async fn what_is_damaged_never_comes_out_and_is_mended_from_another_repository()
     let damaged = rig.comes_out(&files[0]).await;
     assert!(matches!(damaged, Err(Error::Damaged { .. })), "{damaged:?}");
     rig.store.behave();
-    // One is damaged at rest, one is gone, and the newest is only not there yet.
+    // Damage one segment at rest and delete another. Segment 9 is merely not archived yet.
     rig.store.change(|objects| {
         let key = |name: &WalFileContent| {
             let name = name.name.to_string();
@@ -201,7 +202,7 @@ async fn what_is_damaged_never_comes_out_and_is_mended_from_another_repository()
         name(&segment(9, 1)),
     )
     .await;
-    assert!(!beyond.expect("answers"), "nobody has it");
+    assert!(!beyond.expect("answers"), "no repository has the segment");
     let verified = verify(&rig.repository, &rig.line, None, None, |_, _| {}).await;
     assert_eq!(verified.expect("reads").findings, []);
     assert!(
@@ -212,7 +213,7 @@ async fn what_is_damaged_never_comes_out_and_is_mended_from_another_repository()
     );
 }
 
-/// Many short lives of a store that does all of it, in an order that a seed makes; PGCTL_TEST_ROUNDS for more of them.
+/// Injects all kinds of faults in a seeded random order. `PGCTL_TEST_ROUNDS` sets the number of seeds.
 #[tokio::test]
 async fn whatever_a_store_does_what_it_is_said_to_have_is_there() {
     let rounds: u64 = std::env::var("PGCTL_TEST_ROUNDS")
@@ -248,16 +249,16 @@ async fn round(seed: u64) {
     let files: Vec<WalFileContent> = (1..9).map(|number| segment(number, 1)).collect();
     let mut archived = Vec::new();
     for file in &files {
-        // The server asks again until it is told that it is done.
+        // The server retries until the file is acknowledged.
         let mut tries = 0;
         while let Err(error) = rig.put(file).await {
             tries += 1;
             assert!(tries < 40, "seed {seed}: never archived: {error}");
             let different = matches!(error, Error::Different { .. });
-            assert!(!different, "seed {seed}: nobody else writes: {error}");
+            assert!(!different, "seed {seed}: conflict without a second writer: {error}");
         }
         archived.push(file);
-        // A read gives what was put, or an error that is none of "it is not there".
+        // A read returns the stored content or an error, but never reports the object as missing.
         match rig.comes_out(file).await {
             Ok(same) => assert!(same, "seed {seed}: {} has other content", file.name),
             Err(error) => assert!(!error.is_missing(), "seed {seed}: {error}"),
@@ -268,7 +269,7 @@ async fn round(seed: u64) {
         let whole = rig.comes_out(file).await;
         assert!(
             whole.is_ok_and(|same| same),
-            "seed {seed}: {} is said to be archived",
+            "seed {seed}: {} was acknowledged but is not intact",
             file.name
         );
     }

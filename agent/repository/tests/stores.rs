@@ -1,12 +1,11 @@
-//! The same promises on every kind of store, against a server that speaks its protocol:
+//! Checks the same contract on every kind of cloud store, against a server that speaks its protocol:
 //!
-//! | store | server | where it comes from |
-//! |---|---|---|
-//! | S3 | moto | `scripts/moto-venv`, named by PGCTL_TEST_MOTO; or any empty bucket, PGCTL_TEST_S3=http://HOST:PORT/BUCKET |
-//! | Azure | Azurite | `scripts/azurite`, named by PGCTL_TEST_AZURITE |
-//! | Google | `tests/scripted-store` | here: no emulator of its XML interface is to be had as a package |
+//! * S3: moto from `scripts/moto-venv`, named by `PGCTL_TEST_MOTO`, or any empty bucket, given as
+//!   `PGCTL_TEST_S3=http://HOST:PORT/BUCKET`.
+//! * Azure: Azurite from `scripts/azurite`, named by `PGCTL_TEST_AZURITE`.
+//! * Google: `tests/scripted-store`, because no packaged emulator supports the XML API.
 //!
-//! `make test-full AREA=stores` installs both and runs this.
+//! `make test-full AREA=stores` installs moto and Azurite, and runs these tests.
 
 #![cfg(feature = "cloud")]
 
@@ -19,10 +18,10 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Python and Node take their time on a machine that is busy.
+/// Python and Node start slowly on a busy machine.
 const STARTS_WITHIN: Duration = Duration::from_secs(120);
 
-/// An emulator; it is killed by its own id at the end.
+/// An emulator process, which is killed on drop.
 struct Emulator {
     child: Child,
     port: u16,
@@ -37,7 +36,8 @@ impl Drop for Emulator {
 }
 
 impl Emulator {
-    /// Starts the program that `variable` names, if it does; `arguments` for a port and a folder.
+    /// Starts the program named by the environment variable, or skips the test if it is unset. `arguments` builds the
+    /// command line from a port and a directory.
     fn start(variable: &str, arguments: impl Fn(u16, &str) -> Vec<String>) -> Option<Emulator> {
         let Ok(program) = std::env::var(variable) else {
             test_support::skip(variable, "the variable is not set");
@@ -123,7 +123,7 @@ async fn a_bucket_of_s3_keeps_its_promises() {
     keeps_its_promises(s3(&moto.url(), "pgctl"), s3(&moto.url(), "no-such-bucket")).await;
 }
 
-/// Known to everybody: Azurite's own account.
+/// Azurite's well-known development account and key.
 const AZURITE: (&str, &str) = (
     "devstoreaccount1",
     "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==",
@@ -198,7 +198,7 @@ async fn a_bucket_of_google_keeps_its_promises() {
     );
 }
 
-/// `gone` is where nothing was ever written.
+/// Checks the contract on `config`. `gone` is a location without a repository.
 async fn keeps_its_promises(config: RepositoryConfig, gone: RepositoryConfig) {
     let line = Line::new("demo", SystemId(77));
     let repository = Repository::open_to_write(&config, None)
@@ -239,13 +239,13 @@ async fn keeps_its_promises(config: RepositoryConfig, gone: RepositoryConfig) {
         verified.findings.is_empty() && verified.objects >= 2,
         "{verified:?}"
     );
-    // The same again, as another process would come upon it.
+    // Open the repository again, as another process would.
     let again = Repository::open_to_write(&config, Some(repository.id())).await;
     assert_eq!(again.expect("opens").id(), repository.id());
 
     let opened = Repository::open(&gone).await;
     assert!(
         opened.is_err_and(|error| !error.is_missing()),
-        "a wrong place is no empty repository"
+        "a wrong location must not look like an empty repository"
     );
 }

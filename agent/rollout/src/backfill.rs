@@ -1,6 +1,7 @@
-//! An update of a whole table in batches along its primary key. The end of each batch is committed with it, so that whoever goes
-//! on goes on exactly behind it: no row is changed twice, none is left out. Rows with keys behind the last one that there was at
-//! the beginning are new, and not touched.
+//! Updates a whole table in batches, in primary key order.
+//!
+//! Each batch commits its last key together with its changes, so a resumed backfill continues exactly after that key:
+//! no row is updated twice or skipped. Rows with a key above the initial maximum are new and are not updated.
 
 use super::job::{Job, Stop};
 use super::ledger::{self, Entry};
@@ -11,22 +12,22 @@ use agent_core::cluster::{RolloutStep, StepReport};
 use agent_core::rollout::{BATCH_FIRST, BATCH_SMALLEST, Trouble, next_batch, pause_ms, too_much, trouble};
 use std::time::{Duration, Instant};
 
-/// How long a batch may wait for rows that others have locked. They wait for us no longer than a batch takes.
+/// How long a batch may wait for row locks. Other sessions wait for the backfill for at most one batch.
 const LOCK_TIMEOUT_MS: u64 = 2_000;
-/// How often it is looked whether those that suffer have recovered.
+/// How often a throttled backfill checks whether the load has dropped.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-/// What is done to the rows. All is SQL.
+/// The parts of the `UPDATE` statement, as SQL fragments.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Work<'a> {
-    /// `ONLY t` leaves out those that inherit from it.
+    /// The table name. `ONLY t` excludes inheritance children.
     pub table: &'a str,
     pub set: &'a str,
-    /// Empty: every row.
+    /// The `WHERE` condition. An empty string selects every row.
     pub filter: &'a str,
 }
 
-/// A table's primary key: its columns as SQL, and their types.
+/// A table's primary key columns (as quoted identifiers) and their types.
 struct Key {
     oid: u32,
     columns: Vec<String>,
@@ -77,7 +78,7 @@ impl Key {
         columns.join(", ")
     }
 
-    /// The key as an array of text.
+    /// Returns an SQL expression for the key as a text array.
     fn as_texts(&self) -> String {
         let texts: Vec<String> = self
             .columns
@@ -87,7 +88,7 @@ impl Key {
         format!("ARRAY[{}]", texts.join(", "))
     }
 
-    /// A key that was kept as an array of text, as a row.
+    /// Converts a key stored as a text array into an SQL row expression.
     fn row(&self, array: &str) -> String {
         let array = super::sql::literal(array);
         let values: Vec<String> = self
@@ -99,7 +100,7 @@ impl Key {
         format!("({})", values.join(", "))
     }
 
-    /// Behind one key and up to another, for WHERE.
+    /// Returns a `WHERE` condition for the keys in the range (`behind`, `up_to`].
     fn between(&self, behind: Option<&str>, up_to: &str) -> String {
         let list = self.list();
         let mut condition = format!("({list}) <= {}", self.row(up_to));
@@ -110,6 +111,7 @@ impl Key {
     }
 }
 
+/// Runs the backfill, resuming from the ledger entry if there is one.
 pub(super) async fn carry(
     job: &Job,
     number: u32,
@@ -194,7 +196,8 @@ fn milliseconds(since: Instant) -> u64 {
     u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Writes down up to which key the rows count that are there now, and behind the key the time: all batches are of one time.
+/// Records the table's current maximum key in the ledger, followed by the current time. All batches use that time in
+/// place of `now()`.
 async fn begin(job: &Job, number: u32, worker: &Db, key: &Key, work: Work<'_>) -> Result<Entry, Stop> {
     let bound = format!(
         "SELECT {} || (pg_catalog.to_json(pg_catalog.now()) #>> '{{}}') FROM {} ORDER BY {} LIMIT 1",
@@ -212,13 +215,14 @@ async fn begin(job: &Job, number: u32, worker: &Db, key: &Key, work: Work<'_>) -
 }
 
 enum Batch {
-    /// Committed; what the ledger says now, and how long the update of the rows took and that of the ledger's one row, milliseconds.
+    /// The batch committed. Holds the new ledger entry and the durations, in milliseconds, of the batch update and of
+    /// the ledger update.
     Done(Entry, (u64, u64)),
-    /// No row was left, and the step is done.
+    /// No rows remained, so the step is complete.
     Last,
-    /// Others hold the rows.
+    /// Another session holds locks on the rows.
     Locked,
-    /// Taken back: so many rows went to keys that are still to come.
+    /// The batch was rolled back because it moved this many rows to keys that a later batch would update again.
     Again(u64),
 }
 
@@ -234,7 +238,7 @@ async fn batch(
     size: u64,
 ) -> Result<Batch, Stop> {
     let attempt = async {
-        // A plan has `pgctl.begun` in the place of now(), which would be another time in each batch.
+        // The plan replaces `now()` with `pgctl.begun`, because `now()` would differ between batches.
         let begin = format!(
             "BEGIN; SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}; \
              SELECT pg_catalog.set_config('pgctl.begun', coalesce(({}::text[])[{}], ''), true)",
@@ -299,7 +303,7 @@ async fn batch(
     match attempt.await {
         Ok((batch, commit)) => {
             if !commit.is_empty() {
-                // Not here any more if the epoch is over.
+                // Do not commit if the epoch has ended.
                 job.still_ours()?;
                 worker.run(&commit).await?;
             }
@@ -315,7 +319,7 @@ async fn batch(
     }
 }
 
-/// Waits while anybody suffers more than is allowed.
+/// Waits until the load is within the plan's limits.
 async fn wait_for_relief(job: &Job, agent: &Db, table: u32, mut commit_ms: u64) -> Result<(), Stop> {
     loop {
         job.go_on()?;
@@ -327,7 +331,7 @@ async fn wait_for_relief(job: &Job, agent: &Db, table: u32, mut commit_ms: u64) 
             live.doing = "throttled";
             live.detail = why;
         });
-        // A slow commit is reason for one pause, not for waiting until there is a quicker one.
+        // A slow commit causes a single pause. Waiting for a faster commit would never end.
         tokio::time::sleep(LOOK_AGAIN.max(Duration::from_millis(commit_ms.min(5_000)))).await;
         commit_ms = 0;
     }

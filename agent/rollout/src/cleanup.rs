@@ -1,4 +1,5 @@
-//! Aborting: what was begun is removed, or found to be done; and what was done is taken back, last first.
+//! Aborts and undoes rollouts. An interrupted step is cleaned up or found to be complete. Completed steps are reverted
+//! in reverse order.
 
 use super::job::{Job, Stop};
 use super::ledger;
@@ -6,7 +7,8 @@ use super::look;
 use super::{concurrent, transaction};
 use agent_core::cluster::{RolloutAct, StepClass, StepReport};
 
-/// Removes what the step that was begun may have left; if it is found to be done, or can only be brought to its end, it is done.
+/// Removes the leftovers of an interrupted step. If the step has already taken effect, or can only be completed, it is
+/// recorded as done instead.
 pub(super) async fn clean_up(job: &Job, number: u32) -> Result<(), Stop> {
     let mut agent = job.agent().await?;
     job.alone(&agent).await?;
@@ -48,8 +50,11 @@ pub(super) async fn clean_up(job: &Job, number: u32) -> Result<(), Stop> {
     .await
 }
 
-/// Takes back what was done of a statement whose step `refused` the server has refused: as one statement it would have changed
-/// nothing. Returns the number of its first step; `None` where it has no parts, or one of them cannot be taken back.
+/// Reverts the earlier steps of a statement after the server rejected its step `refused`. Run unsplit, the failed
+/// statement would have changed nothing.
+///
+/// Returns the number of the statement's first step, or `None` if there are no earlier steps. Fails if one of them
+/// cannot be undone.
 pub(super) async fn whole_statement(job: &Job, refused: u32) -> Result<Option<u32>, Stop> {
     let first = refused.saturating_sub(job.step(refused)?.parts_before);
     if first == refused {
@@ -63,13 +68,13 @@ pub(super) async fn whole_statement(job: &Job, refused: u32) -> Result<Option<u3
     for number in (first..refused).rev() {
         take_back(job, number).await?;
     }
-    // Else it would go on where it was, in what is made anew then.
+    // Otherwise a retry would resume at the old position, although the objects are then recreated.
     let agent = job.agent().await?;
     agent.rows(&ledger::forget(job, refused)).await?;
     Ok(Some(first))
 }
 
-/// Takes the effect of a step back, and says so.
+/// Reverts a step and records that in the replicated state.
 pub(super) async fn undo(job: &Job, number: u32) -> Result<(), Stop> {
     take_back(job, number).await?;
     job.propose(RolloutAct::Undone {
@@ -80,7 +85,7 @@ pub(super) async fn undo(job: &Job, number: u32) -> Result<(), Stop> {
     .await
 }
 
-/// Takes the effect of a step back. Its row goes in the same transaction, or behind it.
+/// Reverts a step. Its ledger row is deleted in the same transaction or afterward.
 async fn take_back(job: &Job, number: u32) -> Result<(), Stop> {
     let agent = job.agent().await?;
     job.alone(&agent).await?;

@@ -1,5 +1,7 @@
-//! Steps that are no transaction: they are watched, and leave something behind when they are broken off. Most stop nobody, and wait
-//! without limit.
+//! Executes non-transactional steps, such as `CREATE INDEX CONCURRENTLY`.
+//!
+//! These steps are monitored while they run and can leave objects behind if interrupted. Most block no other session,
+//! so they run without a lock timeout.
 
 use super::job::{Job, Stop};
 use super::ledger;
@@ -12,14 +14,14 @@ use agent_core::rollout::{Trouble, trouble};
 use agent_ports::SqlError;
 use std::time::{Duration, Instant};
 
-/// How often it is looked how far the statement is, and whether it shall go on.
+/// How often to report a statement's progress and check for cancellation.
 const TICK: Duration = Duration::from_millis(500);
-/// How often a statement that met a deadlock is begun again.
+/// Maximum number of attempts for a statement that fails with a deadlock.
 const TRIES: u32 = 5;
-/// How long a cancelled statement may take to end.
+/// How long to wait for a canceled statement to return.
 const CANCELLED_WITHIN: Duration = Duration::from_secs(10);
 
-/// Carries the step out; `begun`: an earlier attempt has said that it would be.
+/// Executes the step. `begun` is true if an earlier attempt recorded its start in the ledger.
 pub(super) async fn carry(
     job: &Job,
     number: u32,
@@ -71,7 +73,7 @@ pub(super) async fn carry(
                 let (stall, ran) = watched(job, &worker, agent, &sql).await;
                 report.stall_ms = report.stall_ms.max(stall);
                 match ran {
-                    // A class without a probe is done when it has run.
+                    // The progress of these classes cannot be detected, so they are done once the statement succeeds.
                     Ok(()) if matches!(step.class, StepClass::Outside | StepClass::Reindex { .. }) => break,
                     Ok(()) => {}
                     Err(Broken::Ordered) => return Err(Stop::Ordered),
@@ -82,7 +84,7 @@ pub(super) async fn carry(
                         Trouble::Locked if report.tries < TRIES => {}
                         Trouble::Lost => return Err(error.into()),
                         _ => {
-                            // What it has left is not to stay while somebody thinks about it.
+                            // Do not keep invalid indexes while the rollout waits for an operator.
                             tidy(job, &worker, agent, step).await?;
                             if half_way(&worker, step).await?.is_none() {
                                 worker.rows(&ledger::forget(job, number)).await?;
@@ -99,11 +101,11 @@ pub(super) async fn carry(
     Ok(report)
 }
 
-/// What is left to be done.
+/// The next action that a step needs.
 enum Left {
-    /// Nothing; the note says why where nothing was done at all.
+    /// The step is complete. The note explains why, in case no statement had to run.
     Nothing(String),
-    /// What an attempt that was broken off has left; then look again.
+    /// Drop these leftover indexes of an interrupted attempt, then check again.
     Remove(Vec<String>),
     Run(String),
 }
@@ -143,7 +145,7 @@ async fn left(worker: &Db, step: &RolloutStep) -> Result<Left, Stop> {
     })
 }
 
-/// What there is of the index that a step builds.
+/// Returns the state of the index that the step builds.
 async fn built(worker: &Db, class: &StepClass) -> Result<IndexState, Stop> {
     let StepClass::CreateIndex {
         table,
@@ -164,7 +166,7 @@ async fn built(worker: &Db, class: &StepClass) -> Result<IndexState, Stop> {
     probe::index(worker, wanted).await
 }
 
-/// Why a step that nobody has begun makes no sense: what it takes away is not there.
+/// Returns an error message if a step that has not started yet would remove an object that does not exist.
 async fn out_of_place(worker: &Db, step: &RolloutStep) -> Result<Option<String>, Stop> {
     Ok(match &step.class {
         StepClass::DropIndex {
@@ -178,16 +180,16 @@ async fn out_of_place(worker: &Db, step: &RolloutStep) -> Result<Option<String>,
     })
 }
 
-/// Why there is no way back for a step that was broken off, but only one to its end.
+/// The reason why an interrupted step can no longer be reverted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HalfWay {
-    /// It has had its effect.
+    /// The step has taken effect.
     Done,
-    /// An index that no query uses, or a partition that some queries see.
+    /// The step left an index that no query uses, or a partition that only some queries see.
     Begun,
 }
 
-/// How far a step came whose traces `tidy` has removed; `None`: it had no effect.
+/// Returns how far a step got, after `tidy` has run. `None` means that it had no effect.
 async fn half_way(worker: &Db, step: &RolloutStep) -> Result<Option<HalfWay>, Stop> {
     let half = |there: Option<bool>| match there {
         None => Some(HalfWay::Done),
@@ -206,7 +208,7 @@ async fn half_way(worker: &Db, step: &RolloutStep) -> Result<Option<HalfWay>, St
     })
 }
 
-/// Leaves nothing half done of a step that was begun and is aborted. Whether it has had its effect.
+/// Cleans up or completes an aborted step so that nothing is left half done. Returns whether the step has taken effect.
 pub(super) async fn wind_up(job: &Job, worker: &Db, agent: &Db, step: &RolloutStep) -> Result<bool, Stop> {
     tidy(job, worker, agent, step).await?;
     let half_way = half_way(worker, step).await?;
@@ -222,7 +224,7 @@ pub(super) async fn wind_up(job: &Job, worker: &Db, agent: &Db, step: &RolloutSt
     Ok(half_way.is_some())
 }
 
-/// Removes what an attempt has left that is of no use.
+/// Drops the invalid indexes that an attempt left behind.
 async fn tidy(job: &Job, worker: &Db, agent: &Db, step: &RolloutStep) -> Result<(), Stop> {
     let broken = match &step.class {
         StepClass::CreateIndex { .. } => match built(worker, &step.class).await {
@@ -247,14 +249,14 @@ async fn remove(job: &Job, worker: &Db, agent: &Db, broken: &[String]) -> Result
     Ok(())
 }
 
-/// How a statement was broken off.
+/// The reason why a statement did not complete.
 enum Broken {
     By(SqlError),
     Ordered,
 }
 
-/// Runs a statement that may take long, tells how far it is, and breaks it off when it shall not go on. With it the longest that
-/// anybody was seen to wait for it.
+/// Runs a long statement, reports its progress, and cancels it if the rollout is aborted. Also returns the longest
+/// observed wait of another session, in milliseconds.
 async fn watched(job: &Job, worker: &Db, agent: &Db, sql: &str) -> (u64, Result<(), Broken>) {
     let work = async {
         let statement = worker.run(sql);
@@ -272,7 +274,7 @@ async fn watched(job: &Job, worker: &Db, agent: &Db, sql: &str) -> (u64, Result<
                     if let Err(error) = agent.rows(&cancel).await {
                         return Err(Broken::By(error));
                     }
-                    // It ends, or its session is ended before the next attempt.
+                    // If the statement does not return, its session is terminated before the next attempt.
                     let _ = tokio::time::timeout(CANCELLED_WITHIN, &mut statement).await;
                     return Err(Broken::Ordered);
                 }
@@ -293,7 +295,7 @@ async fn progress(job: &Job, agent: &Db, pid: i32) {
          round(extract(epoch FROM clock_timestamp() - a.xact_start)) || ' s)' FROM pg_stat_activity a \
          WHERE a.pid = p.current_locker_pid), '') FROM pg_stat_progress_create_index p WHERE p.pid = {pid}"
     );
-    // Only for people: without an answer there is nothing to show.
+    // Progress is only informational, so errors are ignored.
     let Ok(rows) = agent.rows(&sql).await else { return };
     let Some(row) = rows.first() else { return };
     let mut detail = field(row, 0).to_owned();

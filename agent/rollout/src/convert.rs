@@ -1,4 +1,4 @@
-//! Between what `pgctl` says and what the core keeps.
+//! Converts between the gRPC messages and the core's rollout types.
 
 use super::live::Live;
 use agent_core::cluster::{
@@ -7,10 +7,11 @@ use agent_core::cluster::{
 use agent_core::redact;
 use proto::rollout as wire;
 
-/// A plan as it was sent.
+/// Converts a plan received over gRPC.
 ///
 /// # Errors
-/// A class that this agent does not know, or a database without a name.
+///
+/// Fails if a step has an unknown class or no statement, or if the database name is invalid.
 pub(super) fn plan(plan: wire::Plan) -> Result<RolloutPlan, String> {
     if plan.database.is_empty() || plan.database.len() > 63 {
         return Err("database name must be 1 to 63 bytes long".to_owned());
@@ -114,7 +115,7 @@ fn class_name(class: &StepClass) -> &'static str {
     }
 }
 
-/// A rollout as it is shown.
+/// Converts a rollout to its gRPC message.
 pub(super) fn rollout(rollout: &Rollout) -> wire::RolloutState {
     let steps = rollout.plan.steps.iter().enumerate().map(|(number, step)| {
         let done = rollout.done.get(number);
@@ -156,7 +157,7 @@ pub(super) fn rollout(rollout: &Rollout) -> wire::RolloutState {
     }
 }
 
-/// What is under way, if anything is.
+/// Returns the status of the running step, if there is one.
 pub(super) fn live(rollout: &Rollout, live: &Live) -> Option<wire::Live> {
     let at_work = !rollout.phase.ended() && !live.doing.is_empty() && rollout.phase != RolloutPhase::Failed;
     at_work.then(|| wire::Live {
@@ -173,7 +174,7 @@ pub(super) fn live(rollout: &Rollout, live: &Live) -> Option<wire::Live> {
     })
 }
 
-/// An ended rollout as it is shown.
+/// Converts a finished rollout to its gRPC message.
 pub(super) fn past(past: &PastRollout) -> wire::Past {
     wire::Past {
         id: past.id.0.clone(),

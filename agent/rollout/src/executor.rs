@@ -134,7 +134,7 @@ async fn make(job: &Job, next: Move) -> Result<(), Stop> {
     }
 }
 
-/// Finds out how far a step came, and carries it out.
+/// Checks the ledger for the step's progress, then executes the step.
 async fn carry(job: &Job, number: u32) -> Result<StepReport, Stop> {
     let agent = job.agent().await?;
     job.alone(&agent).await?;
@@ -169,7 +169,7 @@ async fn carry(job: &Job, number: u32) -> Result<StepReport, Stop> {
     }
 }
 
-/// Says how many steps have had an effect that is there.
+/// Records in the replicated state how many steps are in effect in the database.
 async fn verified(job: &Job, kept: u32, taken_back: bool) -> Result<(), Stop> {
     let act = RolloutAct::Verified {
         id: job.rollout.id.clone(),
@@ -209,8 +209,8 @@ async fn settle(job: &Job, next: Move, stop: Stop) -> Result<Then, StepError> {
     Ok(Then::RepeatAfter(Duration::from_millis(300)))
 }
 
-/// Takes back what was done of the statement that a refused step is a part of, before anybody is told: as one statement it would have
-/// left nothing behind. The step at which the rollout stands then, and why.
+/// Reverts the earlier steps of a rejected statement before the failure is reported. Run unsplit, the statement would
+/// have left nothing behind. Returns the step at which the rollout stops, and the failure.
 async fn refused(job: &Job, step: u32, why: String) -> (Move, Stop) {
     match cleanup::whole_statement(job, step).await {
         Ok(None) => (Move::Carry(step), Stop::Refused(why)),
@@ -231,11 +231,11 @@ async fn refused(job: &Job, step: u32, why: String) -> (Move, Stop) {
     }
 }
 
-/// Whether something of a step that was refused may be there.
+/// Returns whether a rejected step may have had a partial effect.
 async fn begun(job: &Job, step: u32) -> bool {
     match job.agent().await {
         Ok(agent) => ledger::begun(&agent, job, step).await.unwrap_or(true),
-        // Such as: there is no such database.
+        // For example, the database does not exist.
         Err(Stop::Refused(_)) => false,
         Err(_) => true,
     }

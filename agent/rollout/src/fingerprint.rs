@@ -1,5 +1,7 @@
-//! One number for a whole schema: two databases with the same one have the same tables, columns, constraints, indexes, types,
-//! views, functions and triggers, valid or not alike. Rows, OIDs and the agents' own tables do not count.
+//! Computes a hash of a database's schema.
+//!
+//! Databases with the same fingerprint have the same tables, columns, constraints, indexes, types, views, functions and
+//! triggers, in the same state of validity. Rows, OIDs and pgctl's own tables are ignored.
 
 use super::job::Stop;
 use super::sql::Db;
@@ -38,9 +40,9 @@ lines AS ( \
         pg_get_expr(p.polwithcheck, p.polrelid)) FROM pg_policy p JOIN relations r ON r.oid = p.polrelid \
 ) SELECT md5(coalesce(string_agg(line, E'\\n' ORDER BY line COLLATE \"C\"), '')) FROM lines";
 
-/// The fingerprint of the session's database.
+/// Returns the fingerprint of the session's database.
 pub(super) async fn of(agent: &Db) -> Result<String, Stop> {
-    // `pg_inherits.inhdetachpending` is as old as DETACH CONCURRENTLY.
+    // `pg_inherits.inhdetachpending` was added with `DETACH CONCURRENTLY` in PostgreSQL 14.
     let pending = "SELECT current_setting('server_version_num')::int >= 140000";
     let sql = if agent.truth(pending).await? {
         LINES.to_owned()

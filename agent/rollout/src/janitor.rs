@@ -1,4 +1,5 @@
-//! What earlier changes have left behind: broken off builds, halves of detachments, checks that never were.
+//! Finds and repairs leftovers of earlier schema changes: interrupted index builds, pending partition detachments and
+//! constraints that were never validated.
 
 use super::look;
 use super::sql::{Db, field};
@@ -7,19 +8,19 @@ use agent_ports::SqlError;
 use proto::rollout::Leftover;
 use std::time::Duration;
 
-/// How often a repair asks for its locks.
+/// Maximum number of attempts to acquire a repair's locks.
 const TRIES: u32 = 8;
-/// A repair that blocks no query may work for any time, but has stalled if it waits this long for one lock or transaction.
+/// The lock timeout of a repair that blocks no query. Such a repair may run for any time, but counts as stalled if it
+/// waits this long for one lock or transaction.
 const STALL_MS: u64 = 300_000;
 const LOCK_NOT_AVAILABLE: &str = "55P03";
 
 const OURS: &str = "n.nspname !~ '^pg_' AND n.nspname NOT IN ('information_schema', 'pgctl')";
 
-/// Looks for leftovers.
 pub(super) async fn look(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     let mut found = Vec::new();
     let building = "EXISTS (SELECT FROM pg_stat_progress_create_index p WHERE p.index_relid = i.indexrelid OR p.relid = i.indrelid)";
-    // Those of long values are told by the table that they are of.
+    // An index on a TOAST table is reported under the table that owns it.
     let indexes = format!(
         "SELECT format('%I.%I', n.nspname, c.relname), coalesce(t.oid, i.indrelid)::regclass::text, \
          c.relname ~ '_cc(new|old)[0-9]*$', pg_size_pretty(pg_relation_size(i.indexrelid)), \
@@ -44,7 +45,7 @@ pub(super) async fn look(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
                 "on {table}, {}: maintained on every write but not used by queries",
                 field(&row, 3)
             ),
-            // An invalid index of a person's may be wanted: building it again makes it what it was meant to be.
+            // A user may still want an invalid index that they created, so rebuild it instead of dropping it.
             repair: match (of_rebuild, field(&row, 4) == "t") {
                 (_, true) => String::new(),
                 (true, false) => drop,
@@ -82,7 +83,7 @@ pub(super) async fn look(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     Ok(found)
 }
 
-/// Indexes of partitioned tables that lack the parts of some partitions.
+/// Finds indexes on partitioned tables that lack a valid index for some partitions.
 async fn in_parts(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     let sql = format!(
         "SELECT format('%I.%I', n.nspname, c.relname), i.indrelid::regclass::text, coalesce((SELECT string_agg(p.inhrelid::regclass::text, \
@@ -134,10 +135,10 @@ async fn pending(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     Ok(found.collect())
 }
 
-/// Triggers that are off, and columns and triggers whose names say that a change of a type or a name made them: whether they are
-/// still needed, only a person knows.
+/// Finds disabled triggers, and columns and triggers whose names suggest a schema migration tool. Only an operator can
+/// decide whether they are still needed.
 async fn shadows(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
-    // What a version of the schema that is still open needs is no leftover.
+    // Objects that an open schema version needs are not leftovers.
     let known = "SELECT to_regclass('pgctl.versions') IS NOT NULL";
     let needed = if agent.truth(known).await? {
         "EXISTS (SELECT FROM pgctl.versions v CROSS JOIN LATERAL jsonb_array_elements(v.expansion->'tables') e \
@@ -193,7 +194,7 @@ async fn shadows(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     Ok(found)
 }
 
-/// Repairs what can be repaired without judgement.
+/// Repairs the leftovers that need no decision by an operator.
 pub(super) async fn repair(worker: &Db, agent: &Db, found: &mut [Leftover]) -> Result<(), SqlError> {
     for leftover in found.iter_mut().filter(|leftover| !leftover.repair.is_empty()) {
         leftover.outcome = match mend(worker, agent, &leftover.object, &leftover.repair).await {

@@ -1,4 +1,4 @@
-//! What every move needs: sessions, and whether to go on.
+//! The context of one move: database sessions, Raft proposals and cancellation checks.
 
 use super::Rollouts;
 use super::live::Live;
@@ -14,23 +14,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
-/// How long a session that an earlier attempt has left may take to end.
+/// How long to wait for the sessions of an earlier attempt to terminate.
 const LEFT_OVER_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
-/// Why a move did not come to its end.
+/// The reason why a move did not complete.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Stop {
-    /// The server refuses the step: an operator has to look.
+    /// The server rejected the step. An operator must intervene.
     #[error("{0}")]
     Refused(String),
-    /// Others were in the way for as long as it may try: it can be tried again as it is.
+    /// Other sessions blocked the step for its whole lock budget. It can be retried unchanged.
     #[error("{0}")]
     InTheWay(String),
-    /// It is not known what became of it, or this node is no longer the one to do it: look again.
+    /// The outcome is unknown, or this node is no longer the executor. The state must be checked again.
     #[error("{0}")]
     Unclear(String),
-    /// An operator pauses or aborts.
+    /// An operator paused or aborted the rollout.
     #[error("paused or aborted by an operator")]
     Ordered,
 }
@@ -50,7 +50,7 @@ impl From<ProposeError> for Stop {
     }
 }
 
-/// One move of one rollout under one epoch.
+/// One move of one rollout in one epoch.
 pub(super) struct Job {
     pub room: Arc<Rollouts>,
     pub server: Arc<dyn SchemaServer>,
@@ -59,13 +59,12 @@ pub(super) struct Job {
 }
 
 impl Job {
-    /// The step with that number.
     pub fn step(&self, number: u32) -> Result<&RolloutStep, Stop> {
         let step = self.rollout.plan.steps.get(number as usize);
         step.ok_or_else(|| Stop::Unclear(format!("step {number} does not exist")))
     }
 
-    /// Whether to go on.
+    /// Fails unless the rollout is running and this node is still its executor.
     pub fn go_on(&self) -> Result<(), Stop> {
         self.still_ours()?;
         let state = self.room.consensus.state();
@@ -76,7 +75,7 @@ impl Job {
         }
     }
 
-    /// Whether what is under way must be broken off: a pause lets it end.
+    /// Fails if the running statement must be canceled. A pause lets the statement finish.
     pub fn break_off(&self) -> Result<(), Stop> {
         match self.go_on() {
             Err(Stop::Ordered) => {
@@ -92,7 +91,7 @@ impl Job {
         }
     }
 
-    /// Whether this node still holds the epoch, and takes writes, for this rollout.
+    /// Fails unless this rollout is still current and this node still accepts writes in the same epoch.
     pub fn still_ours(&self) -> Result<(), Stop> {
         let state = self.room.consensus.state();
         let same = state
@@ -144,7 +143,7 @@ impl Job {
         Ok(())
     }
 
-    /// A session that sees everything.
+    /// Opens a session as the agent's role, which can see all objects and sessions.
     pub async fn agent(&self) -> Result<Db, Stop> {
         let database = &self.rollout.plan.database;
         Ok(Db::open(
@@ -156,9 +155,10 @@ impl Job {
         .await?)
     }
 
-    /// A session in the rollout's name, with the settings of the step, and nobody else at work for it.
+    /// Opens a session as the rollout role and applies the step's settings.
     pub async fn worker(&self, step: &RolloutStep) -> Result<Db, Stop> {
-        // A commit keeps its locks while it waits for standbys: it does not wait, and `ledger::confirm` does.
+        // A commit keeps its locks while it waits for standbys. This session therefore commits locally, and
+        // `ledger::confirm` waits instead.
         let settings = ["synchronous_commit=local", "client_min_messages=warning"];
         let database = &self.rollout.plan.database;
         let worker = Db::open(self.server.as_ref(), database, SqlRole::Rollout, &settings).await?;
@@ -168,8 +168,8 @@ impl Job {
         Ok(worker)
     }
 
-    /// Ends what earlier attempts have left running: an agent that dies does not end its sessions, and what runs in them
-    /// might have its effect later.
+    /// Terminates the sessions of earlier attempts. They can outlive a crashed agent, and their statements could take
+    /// effect later.
     pub async fn alone(&self, agent: &Db) -> Result<(), Stop> {
         let left_over = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
              WHERE application_name = 'pgctl-rollout' AND pid <> pg_backend_pid()";

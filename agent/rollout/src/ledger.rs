@@ -1,6 +1,8 @@
-//! The rows in the database that say which steps have had their effect. Each is committed in the transaction of the effect, or
-//! behind it, and reaches the standbys the same way: where the row is, the effect is. That they have reached the synchronous set
-//! is made sure of by a commit of its own: one that waits keeps its locks meanwhile.
+//! The ledger: a table that records which steps have taken effect.
+//!
+//! A step's row is committed in the same transaction as its effect, or afterward. Any server that has the row therefore
+//! has the effect too. A separate commit confirms that both have reached the synchronous set, because a commit keeps
+//! its locks while it waits for standbys.
 
 use super::job::{Job, Stop};
 use super::sql::{Db, field, literal, name};
@@ -18,25 +20,26 @@ const CREATE_VIEWS: &str = include_str!("ledger_views.sql");
 /// keep tables, which earlier releases can write and which only the rollout role can read.
 const NEEDS_VIEWS: &str = "SELECT EXISTS (SELECT FROM pg_publication WHERE puballtables) \
     AND to_regclass('pgctl.rollout_steps') IS NULL AND to_regclass('pgctl.versions') IS NULL";
-/// A schema or table of that name that a lesser role owns could carry triggers, which would run with our rights.
+/// If a less privileged role owned the schema or a table, it could add triggers that would run with the agent's
+/// privileges.
 const SAFE: &str = "SELECT coalesce(bool_and(r.rolsuper), false) FROM (\
     SELECT nspowner AS owner FROM pg_namespace WHERE nspname = 'pgctl' UNION ALL \
     SELECT relowner FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE n.nspname = 'pgctl' AND relname IN ('rollout_steps', 'versions')) o JOIN pg_roles r ON r.oid = o.owner";
 
-/// What the database says of a step.
+/// A step's row in the ledger.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Entry {
-    /// It has had its effect; else it was only begun.
+    /// True if the step has taken effect, false if it has only started.
     pub complete: bool,
-    /// Of a backfill: the key of the last row of the last batch, and of the last row that there was at the beginning, as
-    /// PostgreSQL writes arrays of text. Of an index: it has one, without content, if it was there before.
+    /// For a backfill, the last key of the last batch, as a text array literal. (`bound` is the maximum key at the
+    /// start.) For an index step, an empty array if the index already existed.
     pub position: Option<String>,
     pub bound: Option<String>,
     pub rows: u64,
 }
 
-/// Sees to it that there is a ledger, which the role may write.
+/// Creates the ledger if necessary and grants `role` access to it.
 pub(super) async fn prepare(agent: &Db, role: &str) -> Result<(), Stop> {
     let role_text = literal(role);
     let usable = format!(
@@ -67,7 +70,7 @@ pub(super) async fn prepare(agent: &Db, role: &str) -> Result<(), Stop> {
     Ok(())
 }
 
-/// The row of a step.
+/// Reads a step's row.
 pub(super) async fn entry(db: &Db, job: &Job, step: u32) -> Result<Option<Entry>, Stop> {
     let sql = format!(
         "SELECT complete, position, bound, rows FROM pgctl.rollout_steps WHERE {}",
@@ -82,7 +85,7 @@ pub(super) async fn entry(db: &Db, job: &Job, step: u32) -> Result<Option<Entry>
     }))
 }
 
-/// Whether something of a step may be there: of a backfill, a batch.
+/// Returns whether the step may have had any effect. A backfill counts only after its first batch.
 pub(super) async fn begun(agent: &Db, job: &Job, step: u32) -> Result<bool, Stop> {
     if !agent
         .truth("SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL")
@@ -97,7 +100,7 @@ pub(super) async fn begun(agent: &Db, job: &Job, step: u32) -> Result<bool, Stop
     Ok(agent.truth(&sql).await?)
 }
 
-/// How many steps from the first on have had their effect.
+/// Counts the consecutive completed steps, starting from the first.
 pub(super) async fn kept(agent: &Db, job: &Job) -> Result<u32, Stop> {
     if !agent
         .truth("SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL")
@@ -117,12 +120,12 @@ pub(super) async fn kept(agent: &Db, job: &Job) -> Result<u32, Stop> {
     Ok(u32::try_from(kept.count()).unwrap_or(u32::MAX))
 }
 
-/// The statement that says that a step has had its effect.
+/// Returns the statement that marks a step as complete.
 pub(super) fn mark(job: &Job, step: u32) -> String {
     write(job, step, job.epoch, true)
 }
 
-/// The statement that says that what a step makes was there before it, so that an undo leaves it alone.
+/// Returns the statement that records that the step's object already existed, so that an undo keeps it.
 pub(super) fn mark_found(job: &Job, step: u32) -> String {
     format!(
         "INSERT INTO pgctl.rollout_steps (rollout, step, epoch, complete, position) SELECT {}, {step}, {}, true, '{{}}' \
@@ -133,7 +136,7 @@ pub(super) fn mark_found(job: &Job, step: u32) -> String {
     )
 }
 
-/// The statement that says that a step is about to have its effect.
+/// Returns the statement that marks a step as started.
 pub(super) fn begin(job: &Job, step: u32) -> String {
     write(job, step, job.epoch, false)
 }
@@ -150,19 +153,20 @@ fn write(job: &Job, step: u32, epoch: Epoch, complete: bool) -> String {
     )
 }
 
-/// The statement that forgets a step.
+/// Returns the statement that deletes a step's row.
 pub(super) fn forget(job: &Job, step: u32) -> String {
     format!("DELETE FROM pgctl.rollout_steps WHERE {}", this(job, step))
 }
 
-/// Which row is a step's, for WHERE.
+/// Returns the `WHERE` condition that selects a step's row.
 pub(super) fn this(job: &Job, step: u32) -> String {
     format!("rollout = {} AND step = {step}", literal(&job.rollout.id.0))
 }
 
-/// Makes sure that the synchronous set has the row of a step, and all that was committed before it: a commit of its own that
-/// waits for the set, without any lock that others need. A wait that was cancelled ends in a warning, and counts as nothing
-/// known.
+/// Waits until the synchronous set has the step's row and everything committed before it.
+///
+/// This uses a separate commit that holds no lock that other sessions need. A canceled wait only produces a warning,
+/// which is treated as an unknown outcome.
 pub(super) async fn confirm(agent: &mut Db, job: &Job, step: u32) -> Result<(), Stop> {
     let touch = format!(
         "UPDATE pgctl.rollout_steps SET at = clock_timestamp() WHERE {} RETURNING 1",

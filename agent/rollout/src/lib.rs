@@ -1,28 +1,33 @@
-//! Schema changes, carried out step by step on the primary.
+//! Executes schema changes (rollouts) step by step on the primary.
 //!
-//! What is wanted stands in the replicated state (`agent_core::cluster::Rollout`); what has had its effect stands in the database,
-//! in the same transaction as the effect where there is one. The agent of the epoch's holder asks the core for the next move
-//! and makes it. It remembers nothing: whoever comes after it finds out by asking the database.
+//! The plan is stored in the replicated state (`agent_core::cluster::Rollout`). Progress is stored in the database, in
+//! the same transaction as the step's effect if the step is transactional. The lease holder's agent asks the core for
+//! the next move and executes it. The agent keeps no state of its own, so a successor recovers the progress from the
+//! database.
 //!
-//! | file | does |
-//! |---|---|
-//! | `executor` | asks for the next move and makes it |
-//! | `job` | what every move needs: sessions, and whether to go on |
-//! | `ledger` | the rows in the database that say which steps have had their effect |
-//! | `transaction` | a step that is one transaction |
-//! | `queue` | the short waits for locks that stop others |
-//! | `concurrent`, `probe` | steps that are no transaction, and how far they came |
-//! | `backfill`, `pressure` | updates in batches, and who suffers from them |
-//! | `cleanup` | aborting and undoing |
-//! | `look` | who holds a lock, and who waits for us |
-//! | `fingerprint` | one number for a whole schema |
-//! | `schema`, `trace`, `janitor` | what plans are made of; statements tried on an empty copy; what others left behind |
-//! | `versions` | versions of a schema side by side, and what hangs on columns that change |
-//! | `live`, `convert`, `service` | all of this for `pgctl` |
+//! Modules:
 //!
-//! *Invariant:* a step is begun only after its intent is committed, and told to be done only after a commit that follows its
-//! effect was acknowledged by the synchronous set.
-//! *Invariant:* nothing here is waited for by the node's loop, the lease or a promotion.
+//! * `executor`: obtains the next move and executes it.
+//! * `job`: database sessions and cancellation checks for one move.
+//! * `ledger`: the table that records which steps have taken effect.
+//! * `transaction`: steps that run as one transaction.
+//! * `lock_queue`: short, repeated attempts to acquire locks that block other sessions.
+//! * `concurrent`, `step_state`: non-transactional steps and the detection of their progress.
+//! * `backfill`, `load`: batched updates and the load that they cause.
+//! * `cleanup`: abort and undo.
+//! * `lock_monitor`: finds the sessions that block a step or are blocked by it.
+//! * `fingerprint`: a hash of a database's schema.
+//! * `schema`: the schema and table sizes that the planner needs.
+//! * `trace`: runs statements on an empty copy of the schema.
+//! * `janitor`: finds leftovers of earlier schema changes.
+//! * `versions`: concurrent schema versions, and the objects that depend on changed columns.
+//! * `step_status`, `convert`, `service`: the gRPC interface for `pgctl`.
+//!
+//! Invariants:
+//!
+//! * A step starts only after its intent is committed to Raft. It is reported as done only after the synchronous set
+//!   has acknowledged a commit that follows its effect.
+//! * The node loop, the lease and promotions never wait for this crate.
 
 mod backfill;
 mod cleanup;
@@ -54,21 +59,21 @@ use live::Live;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// The rollouts as this node sees them.
+/// This node's rollout executor and gRPC service.
 pub struct Rollouts {
     consensus: Arc<dyn Consensus>,
     /// `None` on a witness.
     server: Option<Arc<dyn SchemaServer>>,
-    /// The epoch under which this node's server takes writes at this moment.
+    /// Returns the epoch in which this node's server currently accepts writes, if any.
     writable: Box<dyn Fn() -> Option<Epoch> + Send + Sync>,
     live: watch::Sender<Live>,
     meters: Meters,
-    /// One scratch server at a time.
+    /// Ensures that only one temporary server runs at a time.
     scratch: tokio::sync::Mutex<()>,
 }
 
 impl Rollouts {
-    /// Rollouts over this node's server.
+    /// Creates the rollout service for this node's server.
     #[must_use]
     pub fn new(
         consensus: Arc<dyn Consensus>,

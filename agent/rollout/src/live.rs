@@ -1,16 +1,16 @@
-//! What the step under way is doing: known on this node only, and forgotten with it.
+//! The status of the running step. It is kept only in this node's memory.
 
-/// A picture of it.
+/// A snapshot of the running step's progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Live {
     pub step: u32,
     pub doing: &'static str,
     pub detail: String,
-    /// How often locks were asked for.
+    /// The number of attempts to acquire the locks.
     pub tries: u32,
-    /// The longest that another session was seen to wait for it, milliseconds.
+    /// The longest observed wait of another session for this step, in milliseconds.
     pub stall_ms: u64,
-    /// Of a backfill.
+    /// Rows updated so far. This and the following fields apply only to a backfill.
     pub rows: u64,
     pub rows_total: u64,
     pub rows_per_s: u64,

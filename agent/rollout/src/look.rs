@@ -1,4 +1,4 @@
-//! Who holds a lock, and who waits for us.
+//! Finds the sessions that block a step, and measures how long the step blocks other sessions.
 
 use super::job::Stop;
 use super::sql::{Db, field, literal, relation};
@@ -10,35 +10,35 @@ use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How often it is looked who waits for us.
+/// How often to sample the sessions that wait for the step.
 const SAMPLE: Duration = Duration::from_millis(20);
 
 /// A relation that a step locks.
 #[derive(Debug, Clone)]
 pub(super) struct Target {
     oid: u32,
-    /// The modes that cannot be held beside it.
+    /// The lock modes that conflict with the step's lock.
     against: &'static [&'static str],
 }
 
-/// Somebody who holds, or waits for, a lock that a step cannot have beside it.
+/// A session that holds or awaits a lock that conflicts with a step's lock.
 #[derive(Debug, Clone)]
 pub(super) struct Other {
     pub pid: i32,
-    /// For people.
+    /// A description of the session for messages.
     pub who: String,
-    /// As which it has logged in, and what it calls itself.
+    /// The role that the session logged in as.
     pub role: String,
     pub application: String,
     pub relation: String,
-    /// Of its transaction, milliseconds.
+    /// The age of the session's transaction, in milliseconds.
     pub age_ms: u64,
-    /// It may be cancelled: an ordinary client's session.
+    /// True for an ordinary client session, which may be canceled.
     pub ordinary: bool,
     pub idle: bool,
 }
 
-/// The relations of a step that are there.
+/// Returns the relations that the step locks, omitting those that do not exist.
 pub(super) async fn targets(worker: &Db, step: &RolloutStep) -> Result<Vec<Target>, Stop> {
     let mut targets = Vec::new();
     for (name, mode) in &step.locks {
@@ -53,7 +53,7 @@ pub(super) async fn targets(worker: &Db, step: &RolloutStep) -> Result<Vec<Targe
     Ok(targets)
 }
 
-/// Those in the way whose transactions are older than `patience_ms`, oldest first.
+/// Returns the blocking sessions whose transactions are older than `patience_ms`, oldest first.
 pub(super) async fn in_the_way(agent: &Db, targets: &[Target], patience_ms: u64) -> Result<Vec<Other>, Stop> {
     if targets.is_empty() {
         return Ok(Vec::new());
@@ -105,7 +105,7 @@ pub(super) async fn in_the_way(agent: &Db, targets: &[Target], patience_ms: u64)
     Ok(others.collect())
 }
 
-/// Cancels what an ordinary client's session is doing; where it does nothing and keeps its locks, ends it.
+/// Cancels an ordinary client's statement, or terminates the session if it is idle in a transaction.
 pub(super) async fn cancel(agent: &Db, other: &Other) -> Result<(), Stop> {
     if !other.ordinary {
         return Ok(());
@@ -125,8 +125,9 @@ pub(super) async fn cancel(agent: &Db, other: &Other) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Runs a statement about an index, and says how long anybody was seen to wait for it, milliseconds. Indexes of long values are in a
-/// schema that no owner of a table may look into: there the agent has to do it.
+/// Runs a statement on an index. Also returns the longest observed wait of another session, in milliseconds.
+///
+/// Table owners cannot access the `pg_toast` schema, so the agent's session handles TOAST indexes.
 pub(super) async fn of_index(agent: &Db, worker: &Db, index: &str, sql: &str) -> (Result<(), SqlError>, u64) {
     let (who, watcher) = match index.starts_with("pg_toast.") {
         true => (agent, worker),
@@ -136,9 +137,9 @@ pub(super) async fn of_index(agent: &Db, worker: &Db, index: &str, sql: &str) ->
     (ran.map(drop), stall)
 }
 
-/// Does `work` in the session `pid`, and says how long anybody was seen to wait for it, milliseconds.
+/// Runs `work` and returns the longest observed wait of another session for the backend `pid`, in milliseconds.
 pub(super) async fn watched<T>(agent: &Db, pid: i32, work: impl Future<Output = T>) -> (T, u64) {
-    // Who waits behind a request that itself waits counts as well: pg_blocking_pids knows the queue.
+    // `pg_blocking_pids` also reports sessions that are queued behind a waiting lock request.
     let sql = format!(
         "SELECT coalesce(max(round(extract(epoch FROM clock_timestamp() - l.waitstart) * 1000)), 0)::bigint \
          FROM pg_locks l WHERE NOT l.granted AND l.waitstart IS NOT NULL AND {pid} = ANY (pg_blocking_pids(l.pid))"
@@ -157,7 +158,7 @@ pub(super) async fn watched<T>(agent: &Db, pid: i32, work: impl Future<Output = 
 async fn watch(agent: &Db, sql: &str, longest: &AtomicU64) -> Infallible {
     loop {
         tokio::time::sleep(SAMPLE).await;
-        // PostgreSQL 13 has no `waitstart`: there the bound has to do.
+        // PostgreSQL 13 has no `waitstart`, so the query fails there and the caller has only its upper bound.
         if let Ok(seen) = agent.number::<u64>(sql).await {
             longest.fetch_max(seen, Ordering::Relaxed);
         }

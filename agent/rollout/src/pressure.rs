@@ -1,11 +1,11 @@
-//! Who suffers from a backfill.
+//! Measures the load that decides whether a backfill is throttled.
 
 use super::job::{Job, Stop};
 use super::sql::{Db, field};
 use agent_core::rollout::Pressure;
 
-/// A look at the standbys, the slots, the archive, the disk, and the table with that OID. Standbys count by how far they have replayed:
-/// queries there wait behind what they have not.
+/// Samples the standbys, logical slots, archive queue, disk and the table with OID `table`. Standby lag is measured by
+/// replay position, because that affects queries on the standby.
 pub(super) async fn look(job: &Job, agent: &Db, table: u32, commit_ms: u64) -> Result<Pressure, Stop> {
     let sql = format!(
         "SELECT \

@@ -1,21 +1,22 @@
-//! How far a step came that is no transaction: never by its name alone.
+//! Determines from the system catalogs how far a non-transactional step got. An object's name alone is never taken as
+//! proof.
 
 use super::job::Stop;
 use super::sql::{Db, field, first, literal, relation};
 
-/// What there is of an index that a step builds.
+/// The state of the index that a step builds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum IndexState {
     Absent,
-    /// Valid, and as the step defines it.
+    /// The index is valid and matches the step's definition.
     Done,
-    /// What an attempt that was broken off has left: its name, as SQL.
+    /// An interrupted attempt left an invalid index. Holds its quoted name.
     Broken(String),
-    /// Another index of that name: its definition.
+    /// A different index has the same name. Holds its definition.
     Other(String),
 }
 
-/// An index that a step builds, as SQL.
+/// The index that a step builds, as SQL fragments.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Wanted<'a> {
     pub table: &'a str,
@@ -24,8 +25,8 @@ pub(super) struct Wanted<'a> {
     pub definition: &'a str,
 }
 
-/// Looks for the index. Definitions are compared as the server writes them: it is made to build the same index on an
-/// empty copy of the table.
+/// Returns the state of the index. To compare definitions in the server's normalized form, this builds the same index
+/// on an empty temporary copy of the table.
 pub(super) async fn index(worker: &Db, wanted: Wanted<'_>) -> Result<IndexState, Stop> {
     let Wanted {
         table,
@@ -69,15 +70,15 @@ pub(super) async fn index(worker: &Db, wanted: Wanted<'_>) -> Result<IndexState,
     })
 }
 
-/// What stands behind the table's name.
+/// Returns the part of an index definition that follows the table name.
 fn tail(definition: &str) -> &str {
     definition
         .find(" USING ")
         .map_or(definition, |at| &definition[at..])
 }
 
-/// Invalid indexes that REINDEX CONCURRENTLY has left on a table, or on the table of an index, or on what holds its long values; as
-/// SQL names.
+/// Returns the quoted names of the invalid indexes that `REINDEX CONCURRENTLY` left on a table or its TOAST table. If
+/// given an index, checks the index's table.
 pub(super) async fn leftovers(worker: &Db, of: &str) -> Result<Vec<String>, Stop> {
     let oid = format!("{}::oid", relation(of));
     let sql = format!(
@@ -92,7 +93,7 @@ pub(super) async fn leftovers(worker: &Db, of: &str) -> Result<Vec<String>, Stop
     Ok(rows.iter().map(|row| field(row, 0).to_owned()).collect())
 }
 
-/// Whether a partition is attached; `Some(true)`: its detaching was begun and not ended.
+/// Returns whether the partition's detach is pending, or `None` if the partition is not attached.
 pub(super) async fn attached(worker: &Db, parent: &str, child: &str) -> Result<Option<bool>, Stop> {
     let sql = format!(
         "SELECT inhdetachpending FROM pg_catalog.pg_inherits WHERE inhparent = {}::oid AND inhrelid = {}::oid",
@@ -102,7 +103,7 @@ pub(super) async fn attached(worker: &Db, parent: &str, child: &str) -> Result<O
     Ok(worker.text(&sql).await?.map(|pending| pending == "t"))
 }
 
-/// Whether an index is whole: not if its dropping was begun and not ended.
+/// Returns whether an index is valid, or `None` if it does not exist. An interrupted drop leaves the index invalid.
 pub(super) async fn whole(worker: &Db, index: &str) -> Result<Option<bool>, Stop> {
     let sql = format!(
         "SELECT indisvalid AND indisready AND indislive FROM pg_catalog.pg_index WHERE indexrelid = {}::oid",
@@ -111,7 +112,7 @@ pub(super) async fn whole(worker: &Db, index: &str) -> Result<Option<bool>, Stop
     Ok(worker.text(&sql).await?.map(|whole| whole == "t"))
 }
 
-/// Whether there is a relation of that name.
+/// Returns whether a relation with this name exists.
 pub(super) async fn exists(worker: &Db, written: &str) -> Result<bool, Stop> {
     Ok(worker
         .truth(&format!("SELECT {} IS NOT NULL", relation(written)))

@@ -1,5 +1,7 @@
-//! Locks that stop others are asked for for moments only, and not before the way is free: whoever waits for one makes everybody
-//! behind it wait.
+//! Acquires locks that block other sessions.
+//!
+//! A waiting lock request blocks every request queued behind it. Each attempt therefore uses a short timeout, and
+//! starts only when no long transaction holds a conflicting lock.
 
 use super::job::{Job, Stop};
 use super::look::{self, Other, Target};
@@ -8,10 +10,10 @@ use agent_core::cluster::RolloutStep;
 use agent_core::rollout::{lock_timeout_ms, pause_ms};
 use std::time::{Duration, Instant};
 
-/// How often to look whether the way is free.
+/// How often to check for blocking sessions.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
-/// The tries of one step to get its locks.
+/// Tracks one step's attempts to acquire its locks.
 pub(super) struct Queue<'a> {
     job: &'a Job,
     agent: &'a Db,
@@ -35,8 +37,8 @@ impl<'a> Queue<'a> {
         })
     }
 
-    /// Waits until nobody holds, or waits for, a lock in the way who has been at it for longer than the next try may wait, which is
-    /// what it returns, milliseconds.
+    /// Waits until no conflicting lock is held or awaited by a transaction older than the next attempt's lock timeout.
+    /// Returns that timeout in milliseconds.
     pub async fn turn(&self, tries: u32) -> Result<u64, Stop> {
         let patience_ms = lock_timeout_ms(tries);
         loop {
@@ -72,7 +74,7 @@ impl<'a> Queue<'a> {
         }
     }
 
-    /// Lets the others go first after a try that came to nothing; refused when the time for all of them is over.
+    /// Pauses after a failed attempt so that other sessions can proceed. Fails if the lock budget is used up.
     pub async fn step_back(&self, tries: u32, why: &str) -> Result<(), Stop> {
         if self.begun.elapsed() > self.budget {
             return Err(Stop::InTheWay(format!(

@@ -1,13 +1,13 @@
-//! What plans are made of, besides the scripts: the schema, and how large everything is.
+//! Collects the planner's input from the server: the schema and the table sizes.
 
 use super::sql::{Db, field};
 use agent_ports::{SchemaServer, SqlError, SqlRole};
 use proto::rollout as wire;
 
-/// The largest tables that are told of.
+/// The maximum number of tables to report, largest first.
 const TABLES: u32 = 2_000;
 
-/// The schema of a database of this node's server.
+/// Returns the schema and table sizes of a database on this node's server.
 pub(super) async fn of(
     server: &dyn SchemaServer,
     database: &str,

@@ -1,4 +1,4 @@
-//! Rollouts for `pgctl`.
+//! The gRPC service behind `pgctl ddl`.
 
 use super::sql::Db;
 use super::{convert, janitor, schema, trace, versions};
@@ -14,16 +14,16 @@ use std::time::Duration;
 use tonic::{Code, Request, Response, Status};
 
 const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
-/// How long an answer waits for this node to catch up with what it has just committed.
+/// How long a reply waits for this node to apply the command that it has just committed.
 const SEEN_WITHIN: Duration = Duration::from_secs(5);
 
-/// Answers `pgctl`, on any node.
+/// Serves rollout requests on any node.
 pub struct RolloutService {
     rollouts: Arc<super::Rollouts>,
 }
 
 impl RolloutService {
-    /// The service over this node's rollouts, as tonic's router takes it.
+    /// Wraps this node's rollouts in a service for tonic's router.
     #[must_use]
     pub fn server(rollouts: Arc<super::Rollouts>) -> RolloutServer<RolloutService> {
         RolloutServer::new(RolloutService { rollouts })
@@ -31,7 +31,7 @@ impl RolloutService {
 
     fn server_here(&self) -> Result<&Arc<dyn SchemaServer>, Status> {
         self.rollouts.server.as_ref().ok_or_else(|| {
-            // Another agent is asked then.
+            // `Unavailable` makes the client try another agent.
             refuse(
                 Code::Unavailable,
                 "witness",
@@ -71,11 +71,12 @@ impl RolloutService {
         answer.map(drop).map_err(of_propose)
     }
 
-    /// Waits until this node has what was just committed: a follower is a moment behind, and would tell of what was before.
+    /// Waits until this node has applied a command that was just committed. A follower lags briefly and would otherwise
+    /// report the previous state.
     async fn seen_here(&self, there: impl Fn(&Rollouts) -> bool) {
         let mut states = self.rollouts.consensus.watch();
         let seen = states.wait_for(|state| there(&state.rollouts));
-        // Behind for longer, it tells what it knows.
+        // After the timeout, reply with the current local state.
         let _ = tokio::time::timeout(SEEN_WITHIN, seen).await;
     }
 
@@ -102,7 +103,7 @@ impl Wire for RolloutService {
     ) -> Result<Response<wire::SchemaReply>, Status> {
         let database = request.into_inner().database;
         let server = self.server_here()?;
-        // Names of tables and columns are told to those only who may change them.
+        // Table and column names are revealed only if schema changes are enabled.
         self.permitted()?;
         let reply = schema::of(server.as_ref(), &database, self.node_name()).await;
         reply.map(Response::new).map_err(of_sql)

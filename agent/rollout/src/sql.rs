@@ -1,17 +1,18 @@
-//! A session, with the questions that are asked of it.
+//! A database session with helpers for short queries.
 
 use agent_core::units::Span;
 use agent_ports::{SchemaServer, SqlError, SqlRole, SqlRows, SqlSession};
 pub(super) use pg_quote::{identifier as name, literal};
 use std::time::Duration;
 
-/// How long a small question may take. Whoever does not answer within it is hung, or a lock is in the way where none should be.
+/// The timeout for a short query. Exceeding it means that the server is hung or that an unexpected lock blocks the
+/// query.
 const QUESTION_WITHIN: Duration = Duration::from_secs(15);
 
-/// A session with the rollout's database.
+/// A session connected to the rollout's database.
 pub(super) struct Db {
     session: Box<dyn SqlSession>,
-    /// Its process in the server.
+    /// The backend's process ID.
     pub pid: i32,
 }
 
@@ -28,12 +29,12 @@ impl Db {
         Ok(db)
     }
 
-    /// Runs statements as long as they take.
+    /// Runs statements without a timeout.
     pub async fn run(&self, sql: &str) -> Result<SqlRows, SqlError> {
         self.session.rows(sql).await
     }
 
-    /// A small question.
+    /// Runs a short query with a timeout.
     pub async fn rows(&self, sql: &str) -> Result<SqlRows, SqlError> {
         match tokio::time::timeout(QUESTION_WITHIN, self.session.rows(sql)).await {
             Ok(answer) => answer,
@@ -44,7 +45,7 @@ impl Db {
         }
     }
 
-    /// The first value of the first row.
+    /// Returns the first column of the first row.
     pub async fn text(&self, sql: &str) -> Result<Option<String>, SqlError> {
         Ok(first(self.rows(sql).await?))
     }
@@ -53,7 +54,7 @@ impl Db {
         Ok(self.text(sql).await?.as_deref() == Some("t"))
     }
 
-    /// A number; its default where there is none.
+    /// Returns the result as a number, or the default value if it is missing or invalid.
     pub async fn number<N: std::str::FromStr + Default>(&self, sql: &str) -> Result<N, SqlError> {
         let text = self.text(sql).await?;
         Ok(text.and_then(|text| text.parse().ok()).unwrap_or_default())
@@ -64,18 +65,18 @@ impl Db {
     }
 }
 
-/// The first value of the first row.
+/// Returns the first column of the first row.
 pub(super) fn first(rows: SqlRows) -> Option<String> {
     rows.into_iter().next()?.into_iter().next()?
 }
 
-/// The value of a column, empty for NULL.
+/// Returns a column's value, or an empty string for NULL.
 pub(super) fn field(row: &[Option<String>], column: usize) -> &str {
     row.get(column).and_then(Option::as_deref).unwrap_or_default()
 }
 
-/// The OID of a relation that a script names, as SQL: by the session's search path, else in `public`, which scripts and plans
-/// leave out.
+/// Returns an SQL expression for the OID of a relation named in a script. It tries the session's search path, then
+/// `public`, which scripts and plans omit.
 pub(super) fn relation(written: &str) -> String {
     let here = format!("pg_catalog.to_regclass({})", literal(written));
     if written.contains('.') {

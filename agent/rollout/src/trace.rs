@@ -1,5 +1,7 @@
-//! Statements tried on an empty copy of the schema, on a server of its own: which locks they take, which files they write anew,
-//! what they read from beginning to end. None of that depends on how many rows there are.
+//! Runs statements against an empty copy of the schema on a temporary server.
+//!
+//! The trace shows which locks a statement takes, which tables it rewrites and which it scans. None of this depends on
+//! the number of rows.
 
 use super::sql::{Db, field, literal, name};
 use agent_core::cluster::{RolloutStep, StepClass};
@@ -10,12 +12,12 @@ use proto::rollout as wire;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// No change of an empty schema takes so long.
+/// No statement should take this long on an empty schema.
 const STEP_WITHIN: Duration = Duration::from_secs(30);
-/// For each MiB of the schema. No other session can hold a lock on the temporary server.
+/// The load timeout per MiB of the schema dump. No other session can hold a lock on the temporary server.
 const LOAD_WITHIN: Duration = Duration::from_secs(120);
 
-/// Traces steps one after the other, each on what those before it have made.
+/// Traces the steps in order. Each step sees the effects of the previous ones.
 pub(super) async fn of(
     server: &dyn SchemaServer,
     database: &str,
@@ -32,7 +34,7 @@ pub(super) async fn of(
         .map_err(said)?;
     load(loader.as_ref(), &dump, &rights.memberships).await?;
     grant(loader.as_ref(), role, &rights).await.map_err(said)?;
-    // Not as a superuser: what a script may do there is what it may do in the cluster.
+    // Use the rollout role, so that the script has the same privileges as in the cluster.
     let mut session = scratch
         .open(
             SqlRole::Rollout,
@@ -47,10 +49,10 @@ pub(super) async fn of(
     Ok(traced)
 }
 
-/// What the role that carries schema changes out may do in the cluster.
+/// The rollout role's privileges in the cluster.
 struct Rights {
     superuser: bool,
-    /// The roles that it is a member of.
+    /// The roles that the rollout role is a member of.
     memberships: Vec<String>,
 }
 
@@ -95,13 +97,13 @@ fn make_role(role: &str) -> String {
     )) + ";"
 }
 
-/// Loads a dump. Roles that it names are made first, without rights: it is theirs to own.
+/// Loads a schema dump. The roles that it names are created first, without privileges, so that they can own objects.
 async fn load(session: &dyn SqlSession, dump: &str, memberships: &[String]) -> Result<(), String> {
     let mut script = String::new();
     for role in roles(dump).iter().chain(memberships) {
         script.push_str(&make_role(role));
     }
-    // Newer versions of pg_dump frame their output with commands to psql.
+    // Newer versions of `pg_dump` wrap their output in psql meta-commands.
     for line in dump
         .lines()
         .filter(|line| !line.starts_with("\\restrict") && !line.starts_with("\\unrestrict"))
@@ -122,7 +124,7 @@ async fn load(session: &dyn SqlSession, dump: &str, memberships: &[String]) -> R
         })
 }
 
-/// The roles that a dump names: `OWNER TO`, `GRANT ... TO`, `FOR ROLE`.
+/// Returns the roles that a dump names in `OWNER TO`, `GRANT ... TO` and `FOR ROLE`.
 fn roles(dump: &str) -> BTreeSet<String> {
     let mut roles = BTreeSet::new();
     for line in dump.lines() {
@@ -173,7 +175,7 @@ async fn one(session: &mut dyn SqlSession, step: &RolloutStep) -> wire::Traced {
         StepClass::Outside => Some("the statement runs outside a transaction, so its locks cannot be traced"),
     };
     if let Some(why) = why {
-        // It runs all the same: whether it can, and what those behind it find, is worth knowing.
+        // Run the step anyway, to detect errors and because later steps depend on its effect.
         why.clone_into(&mut traced.not_traced);
         if let Err(error) = bounded(session, &step.sql.join("; ")).await {
             traced.error = error.message;
@@ -183,7 +185,7 @@ async fn one(session: &mut dyn SqlSession, step: &RolloutStep) -> wire::Traced {
     }
     if let Err(error) = looked_at(session, step, &mut traced).await {
         traced.error = error.message;
-        // A transaction that failed is of no use to those behind it.
+        // An aborted transaction would make all later steps fail.
         let _ = session.rows("ROLLBACK").await;
         session.take_notices();
     }
@@ -223,7 +225,7 @@ async fn looked_at(
             *strongest = mode;
         }
     }
-    // What everybody takes who names a table is not worth telling.
+    // Omit the weak locks that any query on a table takes.
     traced.locks = locks
         .into_iter()
         .filter(|(_, mode)| strength(mode) > strength("RowShareLock"))
@@ -244,7 +246,7 @@ async fn looked_at(
     Ok(())
 }
 
-/// What the server says of its own accord that a reader of the plan should know.
+/// Returns the text of a server notice if it is relevant to a reader of the plan.
 fn telling(notice: &str) -> Option<String> {
     let text = notice.split_once(": ").map_or(notice, |(_, text)| text);
     let known = [

@@ -1,4 +1,4 @@
-//! A step that is one transaction.
+//! Executes and reverts steps that run as a single transaction.
 
 use super::job::{Job, Stop};
 use super::ledger;
@@ -92,13 +92,13 @@ async fn attempt(
         .rows(&ledger::mark(job, number))
         .await
         .map_err(Stop::from)?;
-    // The last moment at which a step of an epoch that is over can be kept from having its effect here.
+    // This is the last chance to prevent the step from taking effect after the epoch has ended.
     job.still_ours()?;
     worker.run("COMMIT").await.map_err(Stop::from)?;
     Ok(())
 }
 
-/// Undoes a step, with short waits for its locks like the step itself.
+/// Reverts a step, using short lock timeouts like the step itself.
 pub(super) async fn take_back(
     job: &Job,
     number: u32,

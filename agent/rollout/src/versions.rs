@@ -1,5 +1,6 @@
-//! The versions of a schema that are open beside the tables, and what hangs on the columns of tables. The questions are those of
-//! `ddl::expand`, which makes steps of the answers; here they are only asked.
+//! Reads the open schema versions and the objects that depend on the columns of given tables.
+//!
+//! The queries belong to `ddl::expand`, which turns the results into steps. This module only runs them.
 
 use super::sql::{Db, literal};
 use agent_ports::{SchemaServer, SqlError, SqlRole};
@@ -8,7 +9,7 @@ use proto::rollout as wire;
 const FACTS: &str = include_str!("../../ddl/src/expand/facts.sql");
 const VERSIONS: &str = include_str!("../../ddl/src/expand/versions.sql");
 
-/// What there is in a database of this node's server.
+/// Runs the queries in a database on this node's server.
 pub(super) async fn of(
     server: &dyn SchemaServer,
     database: &str,

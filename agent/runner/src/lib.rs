@@ -21,12 +21,12 @@ use agent_core::cluster::{ClusterState, ProcedureKey, StepError};
 use futures::future::BoxFuture;
 use std::time::Duration;
 
-/// A kind of procedure, as far as this node executes it.
+/// The steps of one kind of procedure that run on this node.
 pub trait Executor: Send + Sync {
     /// Two equal steps of a procedure are the same claim. Include the epoch if a new epoch needs a new claim.
     type Step: Copy + Eq + Send + Sync + std::fmt::Debug;
 
-    /// What this node must do in `state`.
+    /// Returns this node's next action in `state`.
     fn next(&self, state: &ClusterState) -> Next<Self::Step>;
 
     /// Makes one attempt. `state` is one for which [`Executor::next`] returned `step`.
@@ -40,9 +40,9 @@ pub trait Executor: Send + Sync {
 /// The result of a step function.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next<S> {
-    /// Nothing, until the replicated state changes.
+    /// There is nothing to do until the replicated state changes.
     Idle,
-    /// Nothing yet. That can change without a new state, for example when the lease is acquired.
+    /// There is nothing to do yet. That can change without a new state, for example when the lease is acquired.
     Poll,
     Run(Claim<S>),
 }
@@ -58,7 +58,7 @@ pub struct Claim<S> {
     pub interruptible: bool,
 }
 
-/// What follows a successful attempt, unless the step function returns another step first.
+/// The action after a successful attempt, unless the step function returns another step first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Then {
     RepeatAfter(Duration),

@@ -40,7 +40,7 @@ impl Meters {
         self.lock().remove(&kind);
     }
 
-    /// All measurements as of now, so that a stall lowers the rate.
+    /// Returns all measurements with the elapsed time updated, so that a stall lowers the rate.
     #[must_use]
     pub fn report(&self) -> Vec<WorkProgress> {
         let current = |(since, progress): &(Instant, WorkProgress)| WorkProgress {

@@ -1,4 +1,4 @@
-//! The loop around a step function.
+//! The loop that calls a step function and executes, retries and interrupts its steps.
 
 use crate::{Claim, Executor, Meters, Next, Then};
 use agent_core::cluster::{
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// How often the step function is called for inputs outside the replicated state.
 const POLL: Duration = Duration::from_millis(500);
-/// Recording an error must not hold up the next attempt for long.
+/// Keeps the recording of an error from delaying the next attempt for long.
 const RECORD_WITHIN: Duration = Duration::from_secs(1);
 /// How much of one attempt counts toward the deadline. A long attempt has probably made progress.
 const ATTEMPT_COUNTS: Duration = Duration::from_secs(10);
@@ -101,7 +101,8 @@ impl<E: Executor> Runner<'_, E> {
         }
     }
 
-    /// An attempt that keeps running has probably passed the point of the last failure.
+    /// Clears the recorded error after a delay: an attempt that is still running has probably passed the point of the
+    /// last failure.
     async fn clear_error_later(&self, key: &ProcedureKey) -> Infallible {
         sleep(ATTEMPT_COUNTS).await;
         self.record(key, None).await;
@@ -145,7 +146,7 @@ impl<E: Executor> Runner<'_, E> {
         retry.after
     }
 
-    /// Makes the procedure's record show `error`. Returns false if that could not be committed.
+    /// Stores `error` in the procedure's record. Returns false if that could not be committed.
     async fn record(&self, key: &ProcedureKey, error: Option<StepError>) -> bool {
         // There are no records while some agents are too old for them.
         if self

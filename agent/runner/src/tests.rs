@@ -1,4 +1,4 @@
-//! The runner with a scripted executor, in virtual time.
+//! Tests the runner with a scripted executor, in virtual time.
 
 use crate::{Claim, DEADLINE, Executor, Meters, Next, Runner, Then};
 use agent_core::cluster::{
@@ -81,7 +81,7 @@ impl Rig {
         )
     }
 
-    /// The number of attempts in the next `seconds`.
+    /// Advances time by `seconds` and returns the number of attempts made meanwhile.
     async fn attempts_in(&self, seconds: u64) -> u32 {
         let before = self.attempts.load(Ordering::SeqCst);
         tokio::time::sleep(Duration::from_secs(seconds)).await;

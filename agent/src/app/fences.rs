@@ -1,4 +1,4 @@
-//! What ends this node's server, or cuts its clients off, if the agent does not.
+//! Starts the fencing layers that work even if the agent hangs: the guard, the kernel lease and the watchdog.
 
 use super::Agent;
 use crate::config::FencePolicy;
@@ -11,7 +11,7 @@ use agent_fencing::watchdog::{Device, KernelWatchdog, LeaseSight, Watchdog};
 use anyhow::Context;
 
 impl Agent<'_> {
-    /// The process that ends this node's server if this one does not; a witness has none.
+    /// Starts the guard process. Returns `None` on a witness.
     pub(super) fn start_guard(&self) -> anyhow::Result<Option<Guard>> {
         let Some(postgres) = &self.config.postgres else {
             return Ok(None);
@@ -33,7 +33,7 @@ impl Agent<'_> {
         Ok(Some(guard))
     }
 
-    /// What keeps clients from a server whose lease is over; a witness has none.
+    /// Starts the packet filter that blocks clients when the lease expires. It is off on a witness.
     pub(super) fn start_kernel_lease(&self) -> anyhow::Result<KernelLeasing> {
         // Also on a witness, whose HTTP port a major upgrade redirects.
         agent_fencing::kernel_lease::remove_saved_copies()
@@ -53,7 +53,7 @@ impl Agent<'_> {
         Ok(leasing)
     }
 
-    /// The machine's watchdog, where one is to be used. `required` and not there is an error.
+    /// Opens the watchdog if one is configured. Fails if it is `required` but unavailable.
     pub(super) fn open_watchdog(&self, lease: &Lease) -> anyhow::Result<Option<Watchdog>> {
         let fencing = &self.config.fencing;
         let required = fencing.watchdog == FencePolicy::Required;
@@ -76,7 +76,7 @@ impl Agent<'_> {
         }
         let lease = lease.clone();
         let look = move || {
-            // The clock first: what is read of the lease afterwards can only be newer.
+            // Read the clock first, so that the lease status is at least as new as the reading.
             let now = lease::clock::read();
             let status = lease.status();
             LeaseSight {

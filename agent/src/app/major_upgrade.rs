@@ -1,4 +1,4 @@
-//! What differs between the old cluster's agent and the new one that runs next to it during a major upgrade.
+//! The differences between the old cluster's agent and the new one that runs next to it during a major upgrade.
 
 use super::run_task;
 use crate::driver::node::Node;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// The new cluster's agent is a child of the old one, and ends with it.
+/// Returns the shutdown trigger. The new cluster's agent is a child of the old one and exits with it.
 pub(super) fn ends_with(file: &NodeFile) -> EndsWith {
     match file.beside {
         Some(_) => EndsWith::StandardInput,

@@ -5,8 +5,9 @@ use agent_consensus::SightingSource;
 use proto::peer::{LastReport, Sighting};
 use std::sync::Arc;
 
+/// Returns a callback that reports a member's latest report and whether it is renewing the lease.
 pub(super) fn source(node: &Arc<Node>) -> SightingSource {
-    // The node owns the consensus handle, which owns this closure.
+    // A strong reference would form a cycle: the node owns the consensus handle, which owns this closure.
     let node = Arc::downgrade(node);
     Box::new(move |member| {
         let Some(node) = node.upgrade() else {

@@ -1,4 +1,4 @@
-//! `[archive]`: where WAL and backups go.
+//! Parses the `[archive]` section, which lists the repositories for WAL and backups.
 
 use super::reader::Reader;
 use agent_core::redact;
@@ -27,7 +27,7 @@ pub(super) fn repositories(reader: &mut Reader) -> Vec<RepositoryConfig> {
     found
 }
 
-/// The repositories as `--dump-config` shows them; what is secret is left out.
+/// Formats the repositories for `--dump-config`, without secrets.
 pub(super) fn shown(repositories: &[RepositoryConfig]) -> toml::Value {
     let entries = repositories
         .iter()
@@ -97,7 +97,7 @@ key_file = "/etc/pgctl/repository.key"
         ] {
             let error = read(&archive).expect_err(word).to_string();
             assert!(error.contains(word), "{error}");
-            assert!(!error.contains("hunter2"), "a secret is told: {error}");
+            assert!(!error.contains("hunter2"), "the error leaks a secret: {error}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! From what was given to a [`NodeConfig`]: each value's own form first, then what must hold between them.
+//! Builds a [`NodeConfig`] from raw values: validates each value, then the constraints between values.
 
 use super::model::{Cluster, ClusterMember, Listener, Log, LogFormat, Node, NodeConfig, Postgres, Security};
 use super::reader::{Reader, scalar};
@@ -12,12 +12,12 @@ use std::net::SocketAddr;
 use std::path::{Component, Path, PathBuf};
 use trust::Pki;
 
-/// The longest path that a Unix socket can have, its name `.s.PGSQL.65535` included.
+/// The maximum length of a Unix socket path, including the file name.
 const SOCKET_PATH_MAX: usize = 107;
 const SOCKET_NAME_LEN: usize = "/.s.PGSQL.65535.lock".len();
 
-/// The configuration with its warnings, unless something is wrong that leaves no configuration at all. Also where it
-/// gives one, the reader may have noted problems.
+/// Returns the configuration and its warnings, or `None` if a required value is missing or invalid. `reader` may have
+/// recorded problems in either case.
 pub(super) fn build(reader: &mut Reader) -> Option<(NodeConfig, Vec<String>)> {
     let node = node(reader);
     let cluster = cluster(reader);
@@ -33,7 +33,7 @@ pub(super) fn build(reader: &mut Reader) -> Option<(NodeConfig, Vec<String>)> {
             .find(|member| member.name == node.name)
             .cloned()
     });
-    // Without a name or a list of members it cannot be told whether this node is in the list.
+    // Membership is unknown if the node name or the member list is invalid.
     let stranger = own.is_none() && node.is_some() && cluster.is_some();
     let peer = peer(reader, own.as_ref(), stranger);
     let http = http(reader, peer.as_ref());
@@ -301,7 +301,7 @@ fn security(reader: &mut Reader) -> Security {
     }
 }
 
-/// Files that are of use only together.
+/// Returns the paths if all are set. Records a problem if only some are set.
 fn all_or_none<const N: usize>(
     reader: &mut Reader,
     files: [(&'static str, Option<PathBuf>); N],
@@ -455,7 +455,7 @@ fn hba(reader: &mut Reader) -> Vec<String> {
     lines
 }
 
-/// The name of a database role.
+/// Reads and validates a database role name.
 fn role(reader: &mut Reader, key: &str) -> Option<String> {
     let role = reader.text(key);
     let wrong = |role: &str| role.is_empty() || role.len() > 63 || role.chars().any(char::is_control);
@@ -470,7 +470,7 @@ fn bootstrap(reader: &mut Reader) -> Settings {
     for setting in SETTING_KEYS {
         let key = format!("bootstrap.{}", setting.name);
         let Some(text) = reader.scalar(&key) else { continue };
-        // By itself on otherwise good settings, so that each wrong value is found, not only the first.
+        // Validate each value against the defaults, so that every invalid value is reported and not just the first.
         let mut alone = Settings::default();
         match alone.assign(setting.name, &text).map(|()| alone.validate()) {
             Err(AssignError::BadValue { reason, .. }) => reader.problem(&key, reason),
@@ -481,7 +481,7 @@ fn bootstrap(reader: &mut Reader) -> Settings {
                 reader.problem(&key, format!("must be {range}"));
             }
             Ok(Ok(()) | Err(_)) => {
-                // It was taken a moment ago, and the form does not depend on the other values.
+                // This cannot fail: the same assignment succeeded above, and parsing does not depend on other values.
                 let _ = settings.assign(setting.name, &text);
             }
         }

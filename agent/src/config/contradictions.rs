@@ -1,11 +1,11 @@
-//! What must hold between values that are each right by themselves.
+//! Checks the constraints between configuration values that are individually valid.
 
 use super::FencePolicy;
 use super::model::{ClusterMember, NodeConfig, Security};
 use super::reader::Reader;
 use std::path::Path;
 
-/// Notes every contradiction; `own` is this node's entry in `cluster.members`.
+/// Records every conflict in `reader`. `own` is this node's entry in `cluster.members`.
 pub(super) fn check(reader: &mut Reader, config: &NodeConfig, own: Option<&ClusterMember>) {
     check_witness(reader, config, own);
     check_paths(reader, config);
@@ -82,7 +82,7 @@ fn check_ports(reader: &mut Reader, config: &NodeConfig) {
     }
 }
 
-/// What is allowed and probably not meant.
+/// Returns warnings for settings that are valid but probably unintended.
 pub(super) fn warnings(config: &NodeConfig) -> Vec<String> {
     let mut warnings = Vec::new();
     let members = &config.cluster.members;

@@ -1,14 +1,11 @@
-//! A node's file with some values of its own in their place: for the agent of the new cluster in a major upgrade.
+//! Derives the configuration of the new cluster's agent in a major upgrade from this node's file.
 
 use super::ConfigError;
 use std::path::Path;
 use toml::{Table, Value};
 
-/// Reads the file at `path` again, puts what `environment` sets over it, and then `changes` (`section.key`), and gives the text of
-/// the whole. Unlike `--dump-config` it holds what the file holds, secrets included.
-///
-/// # Errors
-/// The file cannot be read any more, or is no TOML.
+/// Rereads the file at `path`, applies `environment` and then `changes` (keyed by `section.key`), and returns the
+/// result as TOML. Unlike `--dump-config`, the result includes secrets.
 pub fn with_changes(
     path: &Path,
     environment: impl IntoIterator<Item = (String, String)>,

@@ -1,3 +1,5 @@
+//! Formats the effective configuration for `--dump-config`.
+
 use super::model::{LogFormat, NodeConfig};
 use super::{archive, fencing, neighbours};
 use agent_core::cluster::{OtherSite, SETTING_KEYS};
@@ -5,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
-/// The effective configuration as TOML, with `# from ...` behind each value.
+/// Returns the effective configuration as TOML, with a `# from ...` comment after each value.
 pub(super) fn dump(config: &NodeConfig, origins: &BTreeMap<String, String>) -> String {
     let mut text = String::new();
     let mut section = "";
@@ -24,7 +26,7 @@ pub(super) fn dump(config: &NodeConfig, origins: &BTreeMap<String, String>) -> S
         }
         let origin = match origins.get(key) {
             Some(origin) => origin.as_str(),
-            // `timing = "wan"` gave each of the five.
+            // A profile such as `timing = "wan"` sets all five timing values.
             None if rest.starts_with("timing.") && origins.contains_key("bootstrap.timing") => {
                 "bootstrap.timing"
             }
@@ -35,7 +37,7 @@ pub(super) fn dump(config: &NodeConfig, origins: &BTreeMap<String, String>) -> S
     text
 }
 
-/// Without its password.
+/// Formats the source cluster's connection string without its password.
 fn shown_site(site: &OtherSite) -> String {
     let list =
         |part: fn(&(String, u16)) -> String| site.servers.iter().map(part).collect::<Vec<_>>().join(",");
@@ -51,7 +53,7 @@ fn shown_site(site: &OtherSite) -> String {
     )
 }
 
-/// Each key that has a value, with that value, in the order of the table of keys.
+/// Returns every key that has a value, in the order of the key table.
 fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
     let text = |text: &str| toml::Value::String(text.to_owned());
     let path = |path: &Path| toml::Value::String(path.display().to_string());

@@ -1,4 +1,4 @@
-//! `[fencing]`: what fences this node if its agent does not, and the devices with which this node can turn others off.
+//! Parses the `[fencing]` section: the kernel lease, the watchdog, suspension and STONITH devices.
 
 use super::nearest;
 use super::reader::{Reader, scalar};
@@ -21,7 +21,7 @@ const HTTP_FIELDS: [&str; 8] = [
     "status_contains",
     "headers",
 ];
-/// The longest static delay, seconds.
+/// The maximum `delay_s`, in seconds.
 const DELAY_MAX: u64 = 60;
 
 type Table = BTreeMap<String, Value>;
@@ -232,7 +232,7 @@ fn texts(fields: &Table, key: &str) -> Result<BTreeMap<String, String>, String> 
     };
     let mut found = BTreeMap::new();
     for (name, value) in table {
-        // One line each: they are written as lines of name=value, or as headers.
+        // Each value must be a single line, because it is written as a `name=value` line or an HTTP header.
         match scalar(value).filter(|text| !text.contains(['\n', '\r', '\0'])) {
             Some(text) if !name.contains(['=', '\n', ' ']) && name != "action" => {
                 found.insert(name.clone(), text);
@@ -256,7 +256,7 @@ pub(super) fn absolute(key: &str, program: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// The devices as `--dump-config` shows them: what may be a secret is left out.
+/// Formats the devices for `--dump-config`, with possible secrets redacted.
 pub(super) fn shown(devices: &[FenceDevice]) -> toml::Value {
     let words = |text: &str| toml::Value::String(text.to_owned());
     let secretless = |table: &BTreeMap<String, String>| {
@@ -335,7 +335,7 @@ listen = "10.0.0.1:5432"
     fn refused(fencing: &str, word: &str) {
         let error = read(fencing).expect_err(fencing).to_string();
         assert!(error.contains(word), "{error}");
-        assert!(!error.contains("hunter2"), "a secret is told: {error}");
+        assert!(!error.contains("hunter2"), "the error leaks a secret: {error}");
     }
 
     const THREE: &str = r#"

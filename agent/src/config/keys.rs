@@ -1,13 +1,13 @@
-//! Every key of the configuration file, declared once: what is refused as unknown, and what the reference page tells.
+//! The table of all configuration keys. It is used to reject unknown keys and to generate `docs/config.md`.
 
 use agent_core::cluster::{SETTING_KEYS, Settings};
 
-/// One key.
+/// A configuration key and its documentation.
 pub(super) struct Key {
     pub(super) name: String,
-    /// What may be given.
+    /// A description of the valid values.
     pub(super) allowed: String,
-    /// What stands where it is absent: a value, or in words.
+    /// The default value, or a description of it.
     pub(super) default: String,
     pub(super) doc: String,
 }
@@ -382,7 +382,7 @@ const KEYS: &[(&str, &str, &str, &str)] = &[
     ("log.format", "text or json", "text", "Log format of the agent."),
 ];
 
-/// Every key, in the order in which they are shown.
+/// Returns every key, in documentation order.
 pub(super) fn all() -> Vec<Key> {
     let defaults = Settings::default();
     let own = KEYS.iter().map(|(name, allowed, default, doc)| Key {

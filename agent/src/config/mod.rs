@@ -1,8 +1,7 @@
-//! The configuration of one node: a TOML file, and environment variables over it.
+//! Node configuration: a TOML file with overrides from environment variables.
 //!
-//! [`load`] reads, checks everything, and touches nothing: no directory is made, no port opened. What is wrong is told
-//! all at once. Settings of the whole cluster live in the replicated state instead; `[bootstrap]` only says what they
-//! are at its creation.
+//! [`load`] validates everything and reports all problems together. It has no side effects. Cluster-wide settings are
+//! stored in the replicated state; `[bootstrap]` only supplies their initial values.
 
 mod archive;
 mod build;
@@ -44,12 +43,12 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// A valid configuration, and where each of its values came from.
+/// A valid configuration and the source of each value.
 #[derive(Debug, Clone)]
 pub struct Loaded {
-    /// The values.
+    /// The effective values.
     pub config: NodeConfig,
-    /// What is allowed and probably not meant; for the log and for `--check-config`.
+    /// Settings that are valid but probably unintended, for the log and `--check-config`.
     pub warnings: Vec<String>,
     /// The state directory of the cluster that the last major upgrade has replaced.
     pub replaced: Option<std::path::PathBuf>,
@@ -57,14 +56,14 @@ pub struct Loaded {
 }
 
 impl Loaded {
-    /// The effective configuration as TOML, each value with where it came from: what `--dump-config` prints. It is a
-    /// valid configuration file itself, except for redacted secrets.
+    /// Returns the output of `--dump-config`: the effective configuration as TOML, with the source of each value. Apart
+    /// from redacted secrets, it is a valid configuration file.
     #[must_use]
     pub fn dump(&self) -> String {
         dump::dump(&self.config, &self.origins)
     }
 
-    /// What `--check-config` prints of a valid configuration: the warnings, and the timing.
+    /// Returns the output of `--check-config` for a valid configuration: warnings and timing.
     #[must_use]
     pub fn summary(&self) -> String {
         let mut lines = vec![format!("the configuration of {} is valid", self.config.node.name)];
@@ -81,10 +80,11 @@ impl Loaded {
     }
 }
 
-/// Reads the file at `path`, with `environment` over it: `PGCTL_NODE__NAME` stands for `node.name`.
+/// Loads the file at `path` and applies overrides from `environment`. For example, `PGCTL_NODE__NAME` sets `node.name`.
 ///
 /// # Errors
-/// The file cannot be read, or everything that is wrong in it; a program should end with [`ConfigError::EXIT_CODE`].
+///
+/// Fails if the file is unreadable or invalid. The program should then exit with [`ConfigError::EXIT_CODE`].
 pub fn load(
     path: &Path,
     environment: impl IntoIterator<Item = (String, String)>,
@@ -111,17 +111,13 @@ pub fn load(
     Ok(loaded)
 }
 
-/// Whether another file system begins there.
 fn is_mount_point(path: &Path) -> bool {
     let device = |path: &Path| std::fs::metadata(path).map(|metadata| metadata.dev()).ok();
     let above = path.parent().and_then(device);
     device(path).zip(above).is_some_and(|(here, above)| here != above)
 }
 
-/// The same with the file's content at hand; `file` is its name, for messages.
-///
-/// # Errors
-/// Everything that is wrong in it.
+/// Like [`load`], but parses `text`. `file` is the name to use in messages.
 pub fn parse(
     file: &str,
     text: &str,
@@ -141,7 +137,7 @@ pub fn parse(
     }
 }
 
-/// This process's environment, without what is not UTF-8.
+/// Returns the process's environment variables, skipping those that are not UTF-8.
 pub fn process_environment() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))

@@ -1,4 +1,4 @@
-//! The configuration, checked: what the rest of the agent is given.
+//! The validated configuration that the rest of the agent uses.
 
 use crate::neighbours::Addresses;
 use agent_core::cluster::{OtherSite, Settings};
@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use trust::Pki;
 
-/// One node's configuration. Whoever holds one holds a valid one.
+/// A node's validated configuration.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeConfig {
     /// `[node]`
@@ -21,25 +21,25 @@ pub struct NodeConfig {
     pub peer: Listener,
     /// `[http]`
     pub http: Listener,
-    /// The certificate of that port, and its key.
+    /// The certificate and key files for the HTTP port.
     pub http_tls: Option<[PathBuf; 2]>,
-    /// The HTTP responses have Patroni's format where the two differ.
+    /// Whether HTTP responses use Patroni's format where it differs from pgctl's.
     pub patroni_compatible: bool,
     /// `[security]`
     pub security: Security,
     /// `[postgres]`; `None` on a witness.
     pub postgres: Option<Postgres>,
-    /// `[bootstrap]`: the settings of a cluster that does not exist yet; version 0.
+    /// `[bootstrap]`: the initial settings of a new cluster (version 0).
     pub bootstrap: Settings,
     /// `[fencing]`
     pub fencing: Fencing,
-    /// `[[archive.repositories]]`: WAL and backups go into each of them.
+    /// `[[archive.repositories]]`: WAL and backups are written to every repository.
     pub repositories: Vec<RepositoryConfig>,
-    /// `[rollout]`: the role that carries schema changes out; `None`: nobody may.
+    /// `[rollout]`: the role that executes schema changes. `None` disables them.
     pub rollout_role: Option<String>,
-    /// `[[hooks.run]]`: programs that are told of promotions and the like, in this order.
+    /// `[[hooks.run]]`: commands that run on events such as a promotion, in this order.
     pub hooks: Vec<super::Hook>,
-    /// `[address]`: those that follow the primary.
+    /// `[address]`: the virtual IPs that move with the primary.
     pub addresses: Option<Addresses>,
     /// `[poolers]`: the admin consoles of PgBouncer.
     pub poolers: Vec<pg_client::Target>,
@@ -47,35 +47,34 @@ pub struct NodeConfig {
     pub log: Log,
 }
 
-/// What this node is.
+/// The `[node]` section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
     /// Unique in the cluster: 1 to 40 of `a-z 0-9 _ -`.
     pub name: String,
-    /// Where the agent keeps its Raft log, vote and pledge. Absolute.
+    /// The absolute path of the directory for the agent's Raft log, vote and pledge.
     pub state_dir: PathBuf,
     /// For health checks (`?tag_zone=a`) and `pgctl list`.
     pub tags: BTreeMap<String, String>,
-    /// Never to be promoted by itself.
+    /// Excludes this node from automatic failover.
     pub nofailover: bool,
 }
 
-/// What cluster it belongs to.
+/// The `[cluster]` section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cluster {
-    /// The operator's name for it.
     pub name: String,
-    /// Those who form the cluster at the very first start, in the order of the file; afterwards, where to find it.
+    /// The initial members, in file order. After bootstrap, they serve as contact addresses.
     pub members: Vec<ClusterMember>,
-    /// It is founded without letting any client in.
+    /// Whether the cluster initially rejects client connections.
     pub refuses_clients: bool,
-    /// It is founded without a database, which is brought to one of its nodes.
+    /// Whether bootstrap skips `initdb` and waits for a data directory to be supplied to one node.
     pub awaits_data: bool,
     /// This node never bootstraps a cluster.
     pub join_only: bool,
     /// The distances to the ports of the clusters that this one has replaced, the most recent one first.
     pub forward_port_offsets: Vec<u16>,
-    /// It is founded as a copy of another cluster, which it follows.
+    /// The source cluster, if this cluster is bootstrapped as a standby cluster.
     pub follows: Option<OtherSite>,
 }
 
@@ -85,57 +84,57 @@ pub struct ClusterMember {
     pub name: String,
     /// `host:port` of its agent's gRPC port.
     pub peer: HostPort,
-    /// It has no PostgreSQL and only votes.
+    /// Whether the member only votes and runs no PostgreSQL.
     pub witness: bool,
 }
 
-/// A port of the agent.
+/// The addresses of one of the agent's ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listener {
-    /// Where it listens.
+    /// The address to bind.
     pub listen: SocketAddr,
-    /// How others reach it.
+    /// The address at which other hosts connect.
     pub advertise: HostPort,
 }
 
-/// Who is let in at the agents' port.
+/// Authentication on the agent's gRPC port.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Security {
-    /// The file of the cluster's secret. `None`: whoever reaches the port may do everything.
+    /// The file with the cluster secret. Without it or `pki`, any client that reaches the port has full access.
     pub secret_file: Option<PathBuf>,
-    /// An authority of people's own instead.
+    /// The operator's own CA and certificate, as an alternative to the secret.
     pub pki: Option<Pki>,
-    /// Whether those without it are let in as well.
+    /// Whether unauthenticated clients are also accepted.
     pub plaintext: bool,
 }
 
-/// The PostgreSQL beside the agent.
+/// The `[postgres]` section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Postgres {
-    /// Absolute.
+    /// An absolute path.
     pub data_dir: PathBuf,
-    /// Where `postgres`, `initdb`, `pg_rewind` and `pg_basebackup` are; `None`: the newest version that is found.
+    /// The directory of the PostgreSQL binaries. `None` selects the newest installed version.
     pub bin_dir: Option<PathBuf>,
-    /// Where the server listens for clients and standbys.
+    /// The address on which the server listens for clients and standbys.
     pub listen: SocketAddr,
-    /// How clients and standbys reach it.
+    /// The address at which clients and standbys connect.
     pub advertise: HostPort,
-    /// Where its Unix socket is. Absolute.
+    /// The absolute path of the Unix socket directory.
     pub socket_dir: PathBuf,
-    /// A server that runs when the cluster is founded goes on running.
+    /// Whether a server that is running at bootstrap is adopted without a restart.
     pub adopt_running: bool,
-    /// By which clients reach it besides.
+    /// Additional host names and addresses for the server certificate.
     pub names: Vec<String>,
-    /// The operating system's user that the server runs as; `None`: the agent's own, or the owner of the data directory
-    /// where the agent is root.
+    /// The OS user that runs the server. `None` means the agent's user or, if the agent is root, the owner of the data
+    /// directory.
     pub os_user: Option<String>,
     /// The superuser that the agent connects as.
     pub superuser: String,
-    /// Lines of `pg_hba.conf`, put after those that replication needs.
+    /// `pg_hba.conf` entries, placed after those that replication needs.
     pub hba: Vec<String>,
-    /// Server settings of the operator's, as `postgresql.conf` would have them, without quotes.
+    /// The operator's PostgreSQL parameters, as in `postgresql.conf` but unquoted.
     pub parameters: BTreeMap<String, String>,
-    /// The folder that `pg_wal` goes to when a data directory is made. Absolute.
+    /// The absolute path under which a new data directory gets its `pg_wal`.
     pub wal_dir: Option<PathBuf>,
     /// A file of environment variables for `archive_command` and `restore_command`.
     pub environment_file: Option<PathBuf>,
@@ -143,28 +142,29 @@ pub struct Postgres {
     pub initdb_options: Vec<String>,
     /// The size limit of the server's log directory.
     pub log_max_bytes: u64,
-    /// Where this node has a tablespace that other nodes have elsewhere. Absolute, without a slash at the end.
+    /// Maps tablespace paths on other nodes to paths on this node. All are absolute, without a trailing slash.
     pub tablespace_map: BTreeMap<PathBuf, PathBuf>,
 }
 
-/// What keeps this node's server from outliving its lease if the agent does not, and what this node can turn others off with.
+/// The `[fencing]` section: the layers that fence this node if its agent fails, and the devices that power off other
+/// nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fencing {
-    /// Whether clients are let through by the kernel only while the lease lasts.
+    /// Whether a packet filter blocks clients when the lease expires.
     pub kernel_lease: FencePolicy,
     /// Whether the machine's watchdog resets it when the agent stops.
     pub watchdog: FencePolicy,
-    /// Absolute.
+    /// An absolute path.
     pub watchdog_device: PathBuf,
-    /// The timeout that is asked of the device, 1 to 60 seconds.
+    /// The timeout requested from the device, 1 to 60 seconds.
     pub watchdog_timeout_s: u64,
     /// How long an expired lease freezes the server before it is killed.
     pub suspend: std::time::Duration,
-    /// In the order in which they are tried; several for one node are alternatives.
+    /// STONITH devices, in the order in which they are tried. Several devices for one node are alternatives.
     pub devices: Vec<FenceDevice>,
 }
 
-/// What the agent writes about itself.
+/// The `[log]` section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Log {
     /// A level, or tracing's directives such as `info,agent::lease=debug`.

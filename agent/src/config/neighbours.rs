@@ -1,4 +1,4 @@
-//! `[[hooks.run]]` and `[poolers]`: programs around the server that are told of what happens to it.
+//! Parses the sections for integrations: `[[hooks.run]]`, `[address]` and `[poolers]`.
 
 use super::fencing::{absolute, known, seconds, text};
 use super::nearest;
@@ -14,16 +14,16 @@ const HOOKS: &str = "hooks.run";
 const POOLERS: &str = "poolers.pgbouncer";
 const FIELDS: [&str; 5] = ["on", "command", "timeout_s", "tries", "wait"];
 
-/// A program that is told of something.
+/// A command that runs on certain events.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hook {
     pub on: Vec<Moment>,
-    /// Absolute.
+    /// An absolute path.
     pub program: PathBuf,
     pub arguments: Vec<String>,
     pub timeout: Duration,
     pub tries: u32,
-    /// What it is told of waits for its end.
+    /// Whether the triggering operation waits for the hook to finish.
     pub wait: bool,
 }
 
@@ -163,7 +163,7 @@ pub(super) fn shown_hooks(hooks: &[Hook]) -> toml::Value {
     toml::Value::Array(entries.collect())
 }
 
-/// Without their passwords.
+/// Formats the poolers for `--dump-config`, without passwords.
 pub(super) fn shown_poolers(consoles: &[Target]) -> toml::Value {
     let entries = consoles.iter().map(|console| {
         let pairs = ["host", "port", "user", "dbname"]

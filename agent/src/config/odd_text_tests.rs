@@ -1,4 +1,4 @@
-//! Whatever an operator writes is a configuration or a list of what is wrong with it.
+//! Property tests: any input yields either a valid configuration or a list of problems.
 
 use super::tests::FULL;
 use super::{ConfigError, Loaded, parse};
@@ -25,7 +25,7 @@ devices = [
 timing = { renew_ms = 500, lease_ms = 2000, fence_ms = 250, promise_ms = 2300, clock_error_ppm = 1000 }
 "#;
 
-/// Names that are ours, nearly ours, or full of what a path of keys is made of.
+/// Generates environment variables whose names are valid, nearly valid, or full of key path syntax.
 fn variable() -> impl Strategy<Value = (String, String)> {
     let name = prop_oneof![
         Just("PGCTL_NODE__NAME".to_owned()),
@@ -71,7 +71,7 @@ fn is_dumped_as_it_is(loaded: &Loaded) -> Result<(), TestCaseError> {
     let again = again.map_err(|error| TestCaseError::fail(format!("{error}\n{dump}")))?;
     let (mut meant, mut read) = (loaded.config.clone(), again.config);
     if dump.contains(agent_core::redact::MASK) {
-        // Secrets of devices are left out of it.
+        // The dump omits device secrets.
         prop_assert_eq!(meant.fencing.devices.len(), read.fencing.devices.len());
         meant.fencing.devices.clear();
         read.fencing.devices.clear();
@@ -107,7 +107,7 @@ proptest! {
         check(FULL, &environment)?;
     }
 
-    /// One value at a time in the place of a sound one: what gets past the grammar.
+    /// Replaces one value at a time, so that the input is valid TOML and reaches validation.
     #[test]
     fn any_value_of_any_key_is_taken_or_its_problem_has_a_key(
         line in any::<proptest::sample::Index>(),

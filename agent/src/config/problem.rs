@@ -1,15 +1,17 @@
+//! Configuration errors.
+
 use std::fmt;
 
-/// One thing that is wrong.
+/// One error in the configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// The file, or the environment variable, that the value is from.
+    /// The file or environment variable that supplied the value.
     pub origin: String,
     /// Such as `postgres.listen`.
     pub key: String,
-    /// What was given, if anything was.
+    /// The supplied value, if any.
     pub value: Option<String>,
-    /// What is wrong, what is allowed, and what to do.
+    /// The error message, including the valid values or a hint.
     pub text: String,
 }
 
@@ -23,22 +25,22 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Why there is no configuration.
+/// An error from loading the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("could not read configuration file \"{file}\": {error}; specify its path with --config")]
     Unreadable { file: String, error: std::io::Error },
-    /// It is no TOML.
+    /// The file is not valid TOML.
     #[error("{file} is not valid TOML: {detail}")]
     Syntax { file: String, detail: String },
-    /// Everything that is wrong.
+    /// The file has invalid or missing values. All of them are listed.
     #[error("{} in the configuration:\n{}", counted(problems), listed(problems))]
     Invalid { problems: Vec<Problem> },
 }
 
 impl ConfigError {
-    /// The exit code of a program that cannot start for want of a valid configuration (`EX_USAGE`).
+    /// The exit code for an invalid configuration (`EX_USAGE`).
     pub const EXIT_CODE: u8 = 64;
 }
 

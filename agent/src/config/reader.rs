@@ -1,4 +1,4 @@
-//! Takes typed values out of the file and the environment, and notes everything that is wrong on the way.
+//! Reads typed values from the file and the environment, and collects all problems instead of stopping at the first.
 
 use super::keys::{self, Key};
 use super::{ConfigError, Problem, nearest};
@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 const ENVIRONMENT: &str = "the environment";
 
-/// What was given for each known key, and what is wrong so far.
+/// The supplied value of each known key, and the problems found so far.
 pub(super) struct Reader {
     file: String,
     values: BTreeMap<String, Value>,
     known: Vec<Key>,
-    /// The sections that are there, also empty ones.
+    /// The sections that are present, including empty ones.
     sections: Vec<String>,
     problems: Vec<Problem>,
 }
@@ -52,7 +52,8 @@ impl Reader {
         Ok(reader)
     }
 
-    /// The variables that are ours: `PGCTL_` and then a section and a key, with two underscores between levels.
+    /// Returns the variables of the form `PGCTL_SECTION__KEY`. Records a problem for a known key written with single
+    /// underscores.
     fn own_variables(
         &mut self,
         environment: impl IntoIterator<Item = (String, String)>,
@@ -108,7 +109,8 @@ impl Reader {
         }
     }
 
-    /// `bootstrap.timing` is one value, or a table of values with names of their own.
+    /// Returns whether `value` is a table of separate keys. `bootstrap.timing` can be either a single value or such a
+    /// table.
     fn splits_further(&self, key: &str, value: &Value) -> bool {
         let prefix = format!("{key}.");
         matches!(value.kind, ValueKind::Table(_))
@@ -137,17 +139,17 @@ impl Reader {
         }
     }
 
-    /// Whether anything was given under `section`.
+    /// Returns whether `section` is present.
     pub(super) fn has_section(&self, section: &str) -> bool {
         self.sections.iter().any(|given| given == section)
     }
 
-    /// Whether `key` itself was given.
+    /// Returns whether `key` is set.
     pub(super) fn is_given(&self, key: &str) -> bool {
         self.values.contains_key(key)
     }
 
-    /// Notes that the value of `key` is wrong, or that there should be one.
+    /// Records that the value of `key` is invalid or missing.
     pub(super) fn problem(&mut self, key: &str, text: impl Into<String>) {
         let given = self.values.get(key);
         let origin = given.map_or_else(|| self.file.clone(), |value| self.origin_of(key, value));
@@ -160,7 +162,7 @@ impl Reader {
         });
     }
 
-    /// Notes that the value of `key` is not of the form that the table of keys says.
+    /// Records that the value of `key` is invalid, quoting the valid values from the key table.
     pub(super) fn not_allowed(&mut self, key: &str) {
         let allowed = self
             .known
@@ -170,7 +172,7 @@ impl Reader {
         self.problem(key, format!("must be {}", allowed.unwrap_or_default()));
     }
 
-    /// The text of `key`; numbers and truth values count as text only where they come from the environment.
+    /// Reads a string. Numbers and Booleans are accepted only from the environment, where every value is a string.
     pub(super) fn text(&mut self, key: &str) -> Option<String> {
         match &self.values.get(key)?.kind {
             ValueKind::String(text) => Some(text.clone()),
@@ -181,7 +183,7 @@ impl Reader {
         }
     }
 
-    /// The text of `key`, which has to be there.
+    /// Reads a string, and records a problem if it is missing.
     pub(super) fn required(&mut self, key: &str) -> Option<String> {
         if !self.is_given(key) {
             let allowed = self
@@ -198,7 +200,7 @@ impl Reader {
         self.text(key)
     }
 
-    /// A text or a number, as text.
+    /// Reads a string, number or Boolean as text.
     pub(super) fn scalar(&mut self, key: &str) -> Option<String> {
         let value = self.values.get(key)?;
         let text = scalar(value);
@@ -208,7 +210,7 @@ impl Reader {
         text
     }
 
-    /// A truth value; false where it is absent.
+    /// Reads a Boolean. The default is false.
     pub(super) fn truth(&mut self, key: &str) -> bool {
         match self.values.get(key).map(|value| &value.kind) {
             None => false,
@@ -222,7 +224,7 @@ impl Reader {
         }
     }
 
-    /// A list; empty where it is absent.
+    /// Reads a list. The default is empty.
     pub(super) fn list(&mut self, key: &str) -> Vec<Value> {
         match self.structured(key).map(|value| value.kind) {
             None => Vec::new(),
@@ -234,7 +236,7 @@ impl Reader {
         }
     }
 
-    /// A table of texts, numbers and truth values; empty where it is absent.
+    /// Reads a table of strings, numbers and Booleans as text. The default is empty.
     pub(super) fn table(&mut self, key: &str) -> BTreeMap<String, String> {
         let table = match self.structured(key).map(|value| value.kind) {
             None => return BTreeMap::new(),
@@ -256,7 +258,7 @@ impl Reader {
         texts
     }
 
-    /// A list or table from the environment is written as in the file: `PGCTL_POSTGRES__HBA='["local all all trust"]'`.
+    /// Returns the value of `key`, parsing environment values as TOML: `PGCTL_POSTGRES__HBA='["local all all trust"]'`.
     fn structured(&self, key: &str) -> Option<Value> {
         let value = self.values.get(key)?;
         if let (ValueKind::String(text), Some(ENVIRONMENT)) = (&value.kind, value.origin()) {
@@ -270,7 +272,7 @@ impl Reader {
         Some(value.clone())
     }
 
-    /// What is wrong, and where each value that was given came from.
+    /// Returns the problems, and the source of each supplied value.
     pub(super) fn finish(self) -> (Vec<Problem>, BTreeMap<String, String>) {
         let origins = self
             .values
@@ -281,7 +283,7 @@ impl Reader {
     }
 }
 
-/// The text of a value that is no list and no table.
+/// Converts a scalar to text. Returns `None` for a list or table.
 pub(super) fn scalar(value: &Value) -> Option<String> {
     match &value.kind {
         ValueKind::String(text) => Some(text.clone()),

@@ -1,3 +1,5 @@
+//! Generates the configuration reference, `docs/config.md`.
+
 use super::keys;
 use std::fmt::Write;
 
@@ -20,7 +22,7 @@ cluster. `[bootstrap]` supplies their initial values; after bootstrap, change th
 
 ";
 
-/// The page `docs/config.md`.
+/// Returns the contents of `docs/config.md`.
 #[must_use]
 pub fn reference() -> String {
     let mut page = HEAD.to_owned();

@@ -3,7 +3,7 @@
 use super::reader::Reader;
 use agent_core::units::Unit;
 
-/// The agent depends on its own values for these.
+/// Options that users may not set, because the agent depends on its own values.
 const OWN_INITDB_OPTIONS: [&str; 8] = [
     "--pgdata",
     "--waldir",
@@ -15,7 +15,7 @@ const OWN_INITDB_OPTIONS: [&str; 8] = [
     "--show",
 ];
 
-/// Names of hosts, and addresses.
+/// Reads `postgres.names`, a list of host names and addresses.
 pub(super) fn names(reader: &mut Reader) -> Vec<String> {
     let mut names = Vec::new();
     for value in reader.list("postgres.names") {

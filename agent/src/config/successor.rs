@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// `pgctl` reads it too.
+/// The file name. `pgctl` also reads this file.
 pub const FILE: &str = "successor.toml";
 
 /// The content of [`FILE`].
@@ -20,10 +20,7 @@ pub struct Successor {
 }
 
 impl Successor {
-    /// From this moment on, an agent that starts on this node belongs to the new cluster.
-    ///
-    /// # Errors
-    /// When the file cannot be written.
+    /// Writes the file durably. From then on, an agent that starts on this node belongs to the new cluster.
     pub fn write(&self, old_state_dir: &Path) -> io::Result<()> {
         let text = toml::to_string(self).map_err(io::Error::other)?;
         agent_ports::durable::replace(&old_state_dir.join(FILE), text.as_bytes())

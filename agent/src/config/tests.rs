@@ -1,3 +1,5 @@
+//! Tests of configuration loading and validation.
+
 use super::*;
 use agent_core::cluster::SyncMode;
 use agent_core::timing::TimingProfile;
@@ -43,16 +45,16 @@ fn valid(text: &str) -> NodeConfig {
     read(text).unwrap_or_else(|error| panic!("{error}")).config
 }
 
-/// The keys and texts of what is wrong.
+/// Returns the problems of an invalid configuration.
 fn problems(result: Result<Loaded, ConfigError>) -> Vec<Problem> {
     match result {
         Err(ConfigError::Invalid { problems }) => problems,
         Err(other) => panic!("another error: {other}"),
-        Ok(_) => panic!("it was taken"),
+        Ok(_) => panic!("the configuration was accepted"),
     }
 }
 
-/// `FULL` with one line put in place of another.
+/// Returns `FULL` with the first `from` replaced by `to`.
 fn changed(from: &str, to: &str) -> String {
     assert!(FULL.contains(from), "{from}");
     FULL.replacen(from, to, 1)
@@ -416,7 +418,7 @@ fn a_dump_shows_every_key_that_is_declared() {
     let more = "[rollout]\nrole = \"app\"\n[security]\nsecret_file = \"/key\"\n[http]\ncertificate = \"/crt\"\nkey = \"/key\"\n\
                 [address]\nprimary = [\"10.0.0.100/24\"]\ninterface = \"eth0\"\n";
     let loaded = read(&format!("{full}\n{more}")).expect("valid");
-    // Either a secret or an authority of one's own.
+    // The CA keys cannot be combined with a secret file.
     let own = ["security.ca", "security.certificate", "security.key"];
     let declared: Vec<String> = keys::all()
         .into_iter()
@@ -437,7 +439,7 @@ fn reference() {
     let kept = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         kept == page,
-        "docs/config.md is not what the table of keys says: renew it as its second line tells"
+        "docs/config.md is out of date; regenerate it with PGCTL_BLESS=1"
     );
 }
 

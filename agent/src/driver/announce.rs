@@ -1,3 +1,5 @@
+//! Keeps this node's member entry in the replicated state up to date.
+
 use super::node::Node;
 use super::retry_log::{Failures, warn_if};
 use agent_core::cluster::{Command, Member};
@@ -5,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Tells the cluster the addresses of this node's configuration, where they differ from those it knows.
+/// Proposes this node's configured member entry whenever it differs from the replicated one.
 pub async fn announce(node: Arc<Node>, member: Member, mut stop: watch::Receiver<bool>) {
     let mut states = node.consensus.watch();
     let mut failures = Failures::default();

@@ -1,4 +1,4 @@
-//! What is being done to the server, beside the loop: the actions of one decision, in their order.
+//! Runs the actions of one decision in order, in a task outside the node loop.
 
 use super::node::{Errand, Node};
 use super::perform::{PerformError, errand, perform, server_of};
@@ -18,19 +18,19 @@ const DONE: Duration = Duration::from_millis(1);
 /// The pause after a failure.
 const FAILED: Duration = Duration::from_millis(250);
 
-/// One thing at a time is done to a server; its end waits for nothing.
+/// The task that is running actions, if any. Only one runs at a time; fencing does not wait for it.
 #[derive(Default)]
 pub(super) struct AtWork(Option<Work>);
 
 struct Work {
     what: &'static str,
     since: MonoTime,
-    /// How long to rest afterwards.
+    /// Yields the pause before the next decision.
     running: JoinHandle<Duration>,
 }
 
 impl AtWork {
-    /// Begins with what was decided by `rule`. Call it only while nothing is at work.
+    /// Starts the actions that `rule` decided. Must not be called while a task is running.
     pub(super) fn begin(&mut self, node: &Arc<Node>, rule: &str, actions: Vec<NodeAction>) {
         let what = actions.iter().map(name).find(|name| !name.is_empty());
         let carried_out = carry_out(node.clone(), rule.to_owned(), actions);
@@ -41,7 +41,7 @@ impl AtWork {
         });
     }
 
-    /// What is at work, for people; `None` if nothing is.
+    /// Describes the running task for operators, or returns `None` if idle.
     pub(super) fn what(&self, node: &Node) -> Option<String> {
         let work = self.0.as_ref()?;
         let seconds = node.clock.now().since(work.since).as_secs();
@@ -56,19 +56,19 @@ impl AtWork {
         })
     }
 
-    /// Comes back when it has ended, with how long to rest then; never if nothing is at work.
+    /// Waits for the task to finish and returns the pause before the next decision. Never completes if idle.
     pub(super) async fn ended(&mut self) -> Duration {
         let Some(work) = &mut self.0 else {
             return std::future::pending().await;
         };
-        // A panic ends the agent; where it does not, in a test, it counts as a failure.
+        // A panic aborts the agent. In tests, where panics unwind, it counts as a failure.
         let rest = (&mut work.running).await.unwrap_or(FAILED);
         self.0 = None;
         rest
     }
 }
 
-/// How far a server in recovery has come, which is what a promotion waits for.
+/// Describes a standby's replay progress, which is what a promotion waits for.
 fn replayed(node: &Node) -> String {
     let observed = node.observed.borrow();
     match observed.as_ref().map(|(_, pg)| &pg.server) {
@@ -103,7 +103,7 @@ async fn carry_out(node: Arc<Node>, rule: String, actions: Vec<NodeAction>) -> D
     if in_background { STARTED } else { DONE }
 }
 
-/// Ends the server although something is at work on it.
+/// Runs fencing actions without waiting for the task in progress.
 pub(super) fn end(node: &Arc<Node>, actions: Vec<NodeAction>) {
     let ending = node.clone();
     errand(node, Errand::Fence, async move {
@@ -116,7 +116,7 @@ pub(super) fn end(node: &Arc<Node>, actions: Vec<NodeAction>) {
     });
 }
 
-/// What an action does to the server; empty where that is done by a job or an errand of its own.
+/// Describes an action. Returns an empty string for actions that run as a separate job or background task.
 fn name(action: &NodeAction) -> &'static str {
     match action {
         NodeAction::SetDataAside { .. } => "setting the data directory aside",

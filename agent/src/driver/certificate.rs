@@ -1,4 +1,4 @@
-//! The certificate of this node's server: issued anew at each start of the agent, and when the cluster's secret changes.
+//! Reissues the local server's certificate when the cluster secret changes. It is also issued at each agent start.
 
 use super::node::Node;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use trust::Credentials;
 
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// Runs until `stop` says so. `names`: by which the server is reached.
+/// Runs until shutdown. `names` are the host names and addresses for the certificate.
 pub async fn keep_in_step(
     node: Arc<Node>,
     credentials: Arc<Credentials>,
@@ -41,7 +41,7 @@ pub async fn keep_in_step(
             }
         }
         if pending {
-            // Whoever is at work on the server writes its configuration as well.
+            // Actions also write the server's configuration, so take the operation lock.
             let _hands = server.hands.lock().await;
             match server.instance.take_up_credentials().await {
                 Ok(()) => {

@@ -1,4 +1,4 @@
-//! The loop over the cluster: runs on every node, decides only on the Raft leader.
+//! The cluster-wide control loop. It runs on every node, but makes decisions only on the Raft leader.
 
 use super::node::Node;
 use super::peers::{Peers, envelope, within};
@@ -23,25 +23,26 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How often a node that does not lead looks whether it does now.
+/// How often a follower checks whether it has become the leader.
 const FOLLOWING: Duration = Duration::from_millis(100);
-/// How long the loop sleeps when nothing wakes it, and while all is well.
+/// The leader's poll interval, and the longer one used while the lease holder is healthy.
 const CALM: Duration = Duration::from_millis(50);
 const WELL: Duration = Duration::from_millis(250);
-/// How long a voter may take to say how long it is bound.
+/// How long a voter may take to report the remaining time of its promise.
 const BOUND: Duration = Duration::from_millis(300);
-/// How long a member may take to pledge and to cut its standby off.
+/// How long a member may take to pledge and disconnect its standby.
 const RELEASE: Duration = Duration::from_millis(3_000);
-/// How long one attempt to have a command committed may take.
+/// The timeout of one Raft proposal.
 const PROPOSAL: Duration = Duration::from_secs(5);
 
-/// What the coordinator remembers, and what it last found.
+/// Runs `decide::cluster` and executes its actions.
 pub struct Coordinator {
     pub(super) node: Arc<Node>,
     peers: Peers,
     desk: Mutex<Desk>,
 }
 
+/// State that the coordinator keeps between decisions.
 #[derive(Default)]
 pub(super) struct Desk {
     pub(super) memory: CoordinatorMemory,
@@ -52,7 +53,6 @@ pub(super) struct Desk {
 }
 
 impl Coordinator {
-    /// A coordinator for `node`.
     #[must_use]
     pub fn new(node: Arc<Node>) -> Arc<Coordinator> {
         Arc::new(Coordinator {
@@ -62,7 +62,7 @@ impl Coordinator {
         })
     }
 
-    /// The gates that its last decision looked at.
+    /// Returns the checks that the last decision evaluated.
     #[must_use]
     pub fn reasons(&self) -> Vec<Reason> {
         self.desk().reasons.clone()
@@ -76,7 +76,7 @@ impl Coordinator {
         self.node.consensus.as_ref()
     }
 
-    /// Runs until `stop` says so.
+    /// Runs until shutdown.
     pub async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let mut state = self.consensus().watch();
         let mut reports = self.node.reports.watch();
@@ -107,7 +107,7 @@ impl Coordinator {
         }
     }
 
-    /// How long nothing need be looked at: the moment at which this node's own voter is free again is not slept through.
+    /// Returns how long to sleep. The loop wakes no later than the expiration of this node's own promise.
     fn pause(&self, state: &ClusterState) -> Duration {
         let longest = if self.desk().rule == HOLDER_IS_WELL {
             WELL
@@ -122,7 +122,8 @@ impl Coordinator {
         }
     }
 
-    /// Keeps what every node keeps, whether it leads or not: how long the newest epoch has been there, and receipts.
+    /// Updates the memory that every node keeps, leader or not, such as the age of the current epoch and the fence
+    /// receipt.
     fn remember(&self, state: &ClusterState) {
         let now = self.node.clock.now();
         let mut desk = self.desk();
@@ -130,7 +131,7 @@ impl Coordinator {
             let pause = Duration::from_millis(state.settings.failover_pause_ms);
             let lasted = desk.memory.epoch_since.map(|since| now.since(since));
             let short = desk.epoch > Epoch(0) && lasted.is_some_and(|lasted| lasted < pause);
-            // What an operator asked for says nothing of the network.
+            // A change that an operator requested is no sign of an unstable network.
             let by_itself = state
                 .history
                 .back()
@@ -197,7 +198,7 @@ impl Coordinator {
     }
 
     async fn turn(self: &Arc<Self>, state: &ClusterState) {
-        // Its own word must not be older than the question.
+        // Refresh the local report, so that the decision does not use an outdated one.
         self.node
             .reports
             .take_quietly(super::reporter::report(&self.node));
@@ -263,7 +264,7 @@ impl Coordinator {
         {
             free.extend(answer);
         }
-        // Their words are looked at without a pause.
+        // Wake the loop to evaluate the replies immediately.
         self.node.reports.announce();
     }
 
@@ -298,7 +299,7 @@ impl Coordinator {
         }
     }
 
-    /// Asks every member, and lets the answers come in by themselves.
+    /// Asks every member to release the old epoch. Replies are recorded asynchronously.
     fn ask_release(
         self: &Arc<Self>,
         state: &ClusterState,

@@ -1,4 +1,4 @@
-//! A node without data gets its copy.
+//! Creates a standby's data directory from a base backup of a running server or from a repository.
 
 use super::node::{Errand, Node};
 use super::perform::{PerformError, errand, note, server_of};
@@ -12,12 +12,12 @@ use agent_postgres::PgError;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// For how long it is believed which backup is the newest.
+/// How long the result of a backup search is cached.
 const BELIEVED: Duration = Duration::from_secs(60);
-/// A store that does not answer in time has no backup.
+/// A repository that does not respond within this time is treated as having no backup.
 const LOOK: Duration = Duration::from_secs(15);
 
-/// The newest backup, as far as it is known.
+/// Returns the cached newest backup: `Some(None)` if there is none, or `None` if a search is needed.
 pub(super) fn known_backup(node: &Node, now: MonoTime) -> Option<Option<BackupSight>> {
     if node.restores.get().is_none() {
         return Some(None);
@@ -54,7 +54,7 @@ pub(super) fn look_for_backup(node: &Arc<Node>, state: &ClusterState) {
     });
 }
 
-/// A base backup of a running server.
+/// Takes a base backup from a running server.
 pub(super) async fn copy(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), PerformError> {
     let server = server_of(&node)?;
     let mut hands = server.hands.lock().await;
@@ -89,7 +89,7 @@ pub(super) async fn copy(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Resul
     came(&node, epoch, rung).await
 }
 
-/// A backup out of a repository; what was written since then comes from the archive, and by streaming.
+/// Restores a backup from a repository. Later WAL comes from the archive and from streaming.
 pub(super) async fn restore(node: Arc<Node>, backup: String, epoch: Epoch) -> Result<(), PerformError> {
     let server = server_of(&node)?;
     let mut hands = server.hands.lock().await;

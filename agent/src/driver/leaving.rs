@@ -1,5 +1,7 @@
-//! The machine is being stopped: a primary hands over, and the server is shut down in order. What is left to systemd is killed, and
-//! then the cluster waits for a lease to end, and the server for its recovery.
+//! Host shutdown: switches over if this node is the primary, and then stops the server cleanly.
+//!
+//! Otherwise systemd would kill the server. The cluster would have to wait for the lease to expire, and the server
+//! would need crash recovery.
 
 use super::node::{Node, ServerSide};
 use super::perform::{PROPOSAL, shut_down};
@@ -11,14 +13,15 @@ use agent_postgres::{Instance, StopMode};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long a shutdown may make no progress before it is left to the system to kill the server.
+/// How long a shutdown may make no progress before the server is left for the system to kill.
 const SHUTDOWN: Duration = Duration::from_secs(60);
-/// How long the machine is held up for the others to agree on the next primary once this server has ended: they need it no more.
+/// How long to delay the host shutdown for the next grant once this server has stopped. The other nodes no longer need
+/// this one.
 const GRANT: Duration = Duration::from_secs(5);
-/// How often the way of a switchover is looked at beside what is told of it.
+/// How often the switchover is checked between state changes.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Comes back when no server runs here; none is started any more.
+/// Returns once the local server has stopped. It is not started again.
 pub async fn leave(node: &Arc<Node>) {
     let Some(server) = &node.server else { return };
     let me = node.id();
@@ -30,7 +33,7 @@ pub async fn leave(node: &Arc<Node>) {
     }
     let state = node.consensus.state();
     if holds(&state, me) {
-        // With its receipt the others need not wait for the end of the lease.
+        // The fence receipt saves the other nodes from waiting for the lease to expire.
         if let Err(error) = shut_down(node, server, state.epoch).await {
             tracing::error!(%error, "could not shut down the primary cleanly");
         }
@@ -39,13 +42,13 @@ pub async fn leave(node: &Arc<Node>) {
     stop(server).await;
 }
 
-/// Whoever does something to the server holds its hands. They are never given back: nothing is started after this.
+/// Stops the server. The operation lock is never released, so nothing can start the server afterward.
 async fn stop(server: &ServerSide) {
     std::mem::forget(server.hands.lock().await);
     shut_server(&server.instance).await;
 }
 
-/// Shuts down the server that runs here, if there is one; for an agent that has found no cluster yet, too.
+/// Shuts down the local server if it is running. This also works before the agent has joined a cluster.
 pub async fn shut_server(instance: &Instance) {
     instance.adopt().await;
     let exited = match instance.stop(StopMode::Fast, SHUTDOWN).await {
@@ -62,7 +65,7 @@ fn holds(state: &ClusterState, me: NodeId) -> bool {
     state.holder == Some(me)
 }
 
-/// Has another node made the primary, if one is fit for it now.
+/// Switches over to another node, if one is eligible now. Returns that node.
 async fn hand_over(node: &Arc<Node>, server: &ServerSide) -> Result<NodeId, String> {
     let me = node.id();
     let state = node.consensus.state();
@@ -96,7 +99,7 @@ async fn hand_over(node: &Arc<Node>, server: &ServerSide) -> Result<NodeId, Stri
             .as_ref()
             .is_some_and(|running| running.phase == SwitchoverPhase::Preparing);
         if preparing && serves_without(node, &state, to) {
-            // Its machine may be stopped as well, as one of all.
+            // The target's host may be shutting down too, for example if the whole cluster is.
             return Err(format!(
                 "standby \"{}\" is no longer streaming",
                 state.name_of(to)
@@ -114,7 +117,7 @@ async fn hand_over(node: &Arc<Node>, server: &ServerSide) -> Result<NodeId, Stri
     }
 }
 
-/// Orders the switchover; its name, and the node that is to be the primary.
+/// Proposes a switchover. Returns its request ID and target.
 async fn order(node: &Node, state: &ClusterState) -> Result<(RequestId, NodeId), String> {
     let age = |of| node.reports.age(of);
     let to = choose_target(state, &node.reports.view(), age).map_err(|unfit| unfit.found)?;
@@ -135,7 +138,7 @@ async fn order(node: &Node, state: &ClusterState) -> Result<(RequestId, NodeId),
     Ok((request, to))
 }
 
-/// Whether this server is a primary still, and `to` not among its standbys.
+/// Returns whether the local server is still a primary and `to` no longer streams from it.
 fn serves_without(node: &Node, state: &ClusterState, to: NodeId) -> bool {
     let observed = node.observed.borrow();
     match observed.as_ref().map(|(_, pg)| &pg.server) {

@@ -1,5 +1,7 @@
-//! What the driver must know of the data directory after a restart: on whose line the data is, and whether a rewind was
-//! left half done. Kept in the agent's state directory, beside the data and not in it, so that no copy inherits it.
+//! Facts about the data directory that must survive an agent restart: its timeline history, and whether a rewind was
+//! interrupted.
+//!
+//! The file is in the agent's state directory, so copies of the data directory do not inherit it.
 
 use agent_core::ids::Epoch;
 use agent_ports::durable;
@@ -9,21 +11,21 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The content of the file.
+/// The contents of `data-marks.json`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Marks {
-    /// The data lies on the line of this epoch's holder.
+    /// The data is in the timeline history of this epoch's lease holder.
     pub lineage: Option<Epoch>,
-    /// A rewind or a copy was begun and has not ended.
+    /// A rewind or copy was started and has not finished.
     pub broken: bool,
-    /// A rewind has ended, and no server has been consistent on what it left. Written only where it is so, for older agents do not
-    /// know it.
+    /// The data was rewound or restored, and needs more WAL to become consistent. Omitted when false, because older
+    /// agents reject the field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rewound: bool,
 }
 
-/// The file.
+/// The location of `data-marks.json`.
 #[derive(Debug, Clone)]
 pub(super) struct MarksFile {
     path: PathBuf,
@@ -36,8 +38,8 @@ impl MarksFile {
         }
     }
 
-    /// What it says; where there is none, nothing was marked. Damage counts as a half-done rewind, which would be
-    /// forgotten otherwise.
+    /// Reads the file, or returns the default if it is missing. A damaged file counts as an interrupted rewind, because
+    /// it may have recorded one.
     pub(super) fn load(&self) -> Marks {
         match fs::read(&self.path) {
             Ok(bytes) => read(&bytes).unwrap_or(DAMAGED),
@@ -63,7 +65,7 @@ const DAMAGED: Marks = Marks {
 fn read(bytes: &[u8]) -> Option<Marks> {
     match sealed::open(bytes) {
         Sealed::Whole(text) => serde_json::from_str(text).ok(),
-        // By an agent that knew no seal. Not to know the lineage costs a comparison with the primary and no more.
+        // An older agent wrote this without a checksum. Dropping the lineage only costs a comparison with the primary.
         Sealed::Plain(bytes) => serde_json::from_slice(bytes).ok().map(|marks: Marks| Marks {
             lineage: None,
             ..marks
@@ -89,7 +91,7 @@ mod tests {
 
     #[test]
     fn marks_are_read_as_they_were_written_and_without_a_file_there_are_none() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let file = MarksFile::new(dir.path());
         assert_eq!(file.load(), Marks::default());
         let marks = Marks {
@@ -126,7 +128,7 @@ mod tests {
     fn a_file_that_cannot_be_read_counts_as_a_rewind_under_way() {
         let dir = tempfile::tempdir().expect("a folder");
         let file = MarksFile::new(dir.path());
-        fs::create_dir(&file.path).expect("a folder in the place of the file");
+        fs::create_dir(&file.path).expect("a directory instead of the file");
         assert_eq!(file.load(), DAMAGED);
     }
 

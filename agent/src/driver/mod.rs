@@ -1,10 +1,11 @@
-//! Observe, decide, perform, sleep until woken: for this node's server ([`node_loop`]) and, on the Raft leader, for the
-//! cluster ([`coordinator`]).
+//! The loops that observe, decide and act: [`node_loop`] for the local server and, on the Raft leader, [`coordinator`]
+//! for the cluster.
 //!
-//! *Invariant:* nothing is decided here. What is done to a server is an action of `agent_core::decide`.
-//! *Invariant:* one thing at a time is done to the server: every action holds [`node::Node`]'s lock, and so does
-//! the part of a release that cuts the standby off. Only its end waits for nobody.
-//! *Invariant:* the loop waits for none of them: it goes on looking, explaining, and showing that it lives.
+//! Invariants:
+//! * The driver makes no decisions. Every operation on a server is an action from `agent_core::decide`.
+//! * One operation runs on the server at a time. Each action holds the operation lock of [`node::Node`], as does the
+//!   step of a release that disconnects a standby. Only fencing bypasses the lock.
+//! * The node loop never waits for an action. It keeps observing, explaining and updating its heartbeat.
 
 mod announce;
 mod at_work;
@@ -51,17 +52,16 @@ pub use stonith::DriverDevices;
 use agent_core::time::MonoTime;
 use std::time::{Duration, Instant};
 
-/// The agent's own clock for everything but leases.
+/// The agent's monotonic clock, used for everything except leases.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     started: Instant,
 }
 
 impl Clock {
-    /// A clock that starts now.
     #[must_use]
     pub fn start() -> Clock {
-        // Ahead of zero, so that "a while ago" can be said from the first moment.
+        // Start one hour above zero, so that times in the past can be represented immediately.
         Clock {
             started: Instant::now()
                 .checked_sub(Duration::from_secs(3_600))
@@ -69,7 +69,7 @@ impl Clock {
         }
     }
 
-    /// Milliseconds of this clock.
+    /// Returns the current time, with millisecond resolution.
     #[must_use]
     pub fn now(&self) -> MonoTime {
         MonoTime(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX))

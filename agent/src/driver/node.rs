@@ -1,4 +1,4 @@
-//! What the rooms of the driver share about this node.
+//! The state of the local node that the driver's tasks share.
 
 use super::marks::{Marks, MarksFile};
 use super::restoring::{RestoredFile, RestoredMark};
@@ -29,11 +29,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// This node: its consensus, its lease, and its server if it is no witness.
+/// The local node: its Raft handle, its lease and, unless it is a witness, its server.
 pub struct Node {
     pub clock: Clock,
     pub incarnation: u64,
-    /// How the other agents are reached.
+    /// Opens connections to other agents.
     pub connector: Connector,
     pub consensus: Arc<dyn Consensus>,
     pub lease: Lease,
@@ -41,47 +41,47 @@ pub struct Node {
     /// The progress of the procedures that this node is executing.
     pub meters: agent_runner::Meters,
     pub server: Option<ServerSide>,
-    /// What keeps clients from a server whose lease is over.
+    /// The packet filter that blocks clients when the lease expires.
     pub kernel_lease: KernelLeasing,
-    /// The machine's watchdog, where one is used.
+    /// The machine's watchdog, if one is configured.
     pub watchdog: Option<Watchdog>,
-    /// The devices with which this node can turn others off.
+    /// The devices with which this node can power off other nodes.
     pub stonith: Stonith,
-    /// What its archive says, where there is one.
+    /// The archive's status, if the node has an archive.
     pub archive: OnceLock<watch::Receiver<ArchiveReport>>,
-    /// Backups to restore from, where there is a repository.
+    /// Access to backups, if the node has a repository.
     pub restores: OnceLock<Arc<dyn Restores>>,
-    /// The operator's programs.
+    /// The operator's hooks.
     pub hooks: OnceLock<Hooks>,
-    /// The poolers before the cluster.
+    /// The PgBouncer instances in front of the cluster.
     pub poolers: OnceLock<Arc<Poolers>>,
-    /// The newest look at the server, and when it began.
+    /// The latest observation of the server, and when it began.
     pub observed: watch::Sender<Option<(MonoTime, Arc<PgObservation>)>>,
-    /// When the node's loop last came round.
+    /// When the node loop last started an iteration.
     pub heartbeat: watch::Sender<MonoTime>,
-    /// Woken when this node's report has changed and should go out at once.
+    /// Notified when this node's report has changed and should be sent immediately.
     pub report_now: Notify,
-    /// Woken when clients are let in, or not any more.
+    /// Notified when the node starts or stops accepting writes.
     pub gate_turned: Notify,
-    /// The roles may lack the cluster's passwords.
+    /// Notified when the server's roles may lack the cluster's passwords.
     pub roles_are_due: Notify,
-    /// Woken when the node's loop should look again at once.
+    /// Notified when the node loop should run again immediately.
     pub look_now: Notify,
-    /// Never held while somebody waits for a disk: the loop needs it at each turn.
+    /// Never held during disk I/O, because the node loop locks it in every iteration.
     pub(super) desk: Mutex<Desk>,
-    /// Held by whoever writes it.
+    /// Locked while the file is being written.
     marks: tokio::sync::Mutex<MarksFile>,
 }
 
-/// What this start of the agent brings.
+/// Values that are specific to this start of the agent.
 pub struct Start {
     pub clock: Clock,
     pub incarnation: u64,
-    /// How the other agents are reached.
+    /// Opens connections to other agents.
     pub connector: Connector,
 }
 
-/// What makes sure of a node besides its own agent.
+/// The fencing layers that do not depend on the fenced node's agent.
 #[derive(Default)]
 pub struct Guards {
     pub kernel_lease: KernelLeasing,
@@ -89,13 +89,13 @@ pub struct Guards {
     pub stonith: Stonith,
 }
 
-/// The server, and what ends it.
+/// The local server and its fencer.
 pub struct ServerSide {
     pub instance: Instance,
     pub fencer: Fencer,
-    /// What the probes last said.
+    /// The latest results of the health probes.
     pub vitals: watch::Sender<Vitals>,
-    /// Held while something is done to the server; guards what its include file is known to say.
+    /// Held during each operation on the server. It protects the record of the applied configuration.
     pub(super) hands: tokio::sync::Mutex<Hands>,
     /// The disconnection from the upstream for a pledge.
     pub(super) pledging: SingleFlight<Epoch, Release>,
@@ -103,7 +103,8 @@ pub struct ServerSide {
     pub(super) wal_backlog: tokio::sync::Mutex<()>,
 }
 
-/// Something that may wait for long, and must not hold the loop up: a health answer decays when the loop stands still.
+/// An operation that may block for long. It runs outside the node loop, because health checks fail when the loop
+/// stalls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Errand {
     OpenGate,
@@ -142,33 +143,34 @@ impl Errand {
     }
 }
 
-/// What is known of the server's configuration by whoever changed it last.
+/// The configuration that was last applied to the server, or `None` if it is unknown.
 #[derive(Default)]
 pub(super) struct Hands {
     pub conf: Option<Conf>,
 }
 
-/// What the driver remembers.
+/// The driver's mutable state.
 pub(super) struct Desk {
     pub memory: NodeMemory,
-    /// What a restore of the whole cluster has done to the data directory.
+    /// The state of the data directory during an in-place restore.
     pub restored: Option<RestoredMark>,
     pub restored_file: RestoredFile,
-    /// Since when this standby has been streaming without a break.
+    /// Since when this standby has been streaming without interruption.
     pub streaming_since: Option<MonoTime>,
-    /// Since when it has not been, although it should; how far its WAL reaches meanwhile.
+    /// Since when this standby has had an upstream without streaming steadily. The next field is its last observed end
+    /// of WAL.
     pub without_stream_since: Option<MonoTime>,
     pub reached: Option<Lsn>,
-    /// The newest backup, and when somebody looked.
+    /// The time and result of the last search for a backup.
     pub backup: Option<(MonoTime, Option<BackupSight>)>,
-    /// Why the copy that is being made comes from where it does.
+    /// The reasons for choosing the source of the copy in progress.
     pub copied_because: Vec<Reason>,
-    /// How the data came here, until it was seen to follow.
+    /// The source of the last copy, kept until the standby streams steadily.
     pub came_by: Option<Rung>,
     pub reinit: super::reinit::Reinit,
-    /// The long job that is at work on the data directory.
+    /// The name of the long job that is running on the data directory.
     pub job: Option<String>,
-    /// The epoch for whose promotion the operator's programs were told.
+    /// The epoch for which the promotion hooks ran.
     pub promoted: Option<Epoch>,
     /// The epoch in which the timeline history in the operator's WAL archive was completed.
     pub history_archived: Option<Epoch>,
@@ -178,17 +180,17 @@ pub(super) struct Desk {
     pub credentials: Option<Credentials>,
     /// How far this primary has prepared a switchover.
     pub preparation: Option<Preparation>,
-    /// The postmaster that this agent has started last.
+    /// The PID of the postmaster that this agent started last.
     pub started: Option<i32>,
-    /// An operator has restarted the server, and it has not been started yet.
+    /// Set between the stop and the start of a restart that an operator requested.
     pub restarting: bool,
     /// The rolling restart during which the server had to be killed.
     pub killed_for: Option<agent_core::ids::RequestId>,
-    /// Errands under way beside the loop: each at most once at a time.
+    /// The running background tasks. At most one of each kind runs at a time.
     pub errands: BTreeSet<Errand>,
-    /// The failures of each errand since its last success.
+    /// The failures of each background task since its last success.
     pub errand_failures: BTreeMap<Errand, Failures>,
-    /// How often a rewind to this epoch's holder has failed.
+    /// An epoch, and the number of failed rewinds in it.
     pub rewind_failures: (Epoch, u32),
     pub wal_scan: Option<(super::bootstrap::ScanKey, WalScan)>,
     pub receipt: Option<FenceReceipt>,
@@ -197,7 +199,7 @@ pub(super) struct Desk {
 }
 
 impl Node {
-    /// A node that has seen nothing yet.
+    /// Creates the node and loads the persisted state of its data directory.
     pub fn new(
         start: Start,
         consensus: Arc<dyn Consensus>,
@@ -217,7 +219,7 @@ impl Node {
         let (restored, unknown) = match restored_file.load() {
             Ok(restored) => (restored, false),
             Err(error) => {
-                // Restored data that are started like any other would count for what they are not.
+                // If restored data were started normally, it could be mistaken for the cluster's data.
                 tracing::error!(
                     error,
                     "could not read the restore state of the data directory; the server will not be started"
@@ -294,12 +296,11 @@ impl Node {
         })
     }
 
-    /// A server that runs already when the cluster begins is not restarted.
+    /// Allows a server that is running at bootstrap to be adopted without a restart.
     pub fn keep_running(&self) {
         self.desk().memory.keeps_running = true;
     }
 
-    /// This node's number.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.consensus.node_id()
@@ -309,7 +310,7 @@ impl Node {
         self.desk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells the operator's programs; waits only for those that are marked so.
+    /// Runs the hooks for `moment`. Waits only for those with `wait = true`.
     pub(super) async fn tell(&self, moment: Moment) {
         let state = self.consensus.state();
         // Hooks direct clients, and a cluster that rejects them must not attract them.
@@ -323,20 +324,20 @@ impl Node {
         }
     }
 
-    /// Whether this node has given its word that its server receives nothing before the next epoch is granted. No epoch is to come
-    /// as long as the cluster follows another one.
+    /// Returns whether this node has pledged that its server receives no WAL until the next grant. A standby cluster
+    /// grants no epoch, so its nodes are exempt.
     pub(super) fn has_pledged_to_stay_cut(&self) -> bool {
         let state = self.consensus.state();
         self.lease.status().pledge > state.epoch && !state.follows_another_site()
     }
 
-    /// Whether clients are let in here at this moment.
+    /// Returns whether this node currently accepts clients as the primary.
     #[must_use]
     pub fn serves(&self) -> bool {
         self.writable().is_some() && self.consensus.state().clients.refused.is_none()
     }
 
-    /// The epoch under which this node's server takes writes at this moment.
+    /// Returns the epoch in which the local server currently accepts writes.
     #[must_use]
     pub fn writable(&self) -> Option<Epoch> {
         let epoch = self.consensus.state().epoch;
@@ -344,13 +345,13 @@ impl Node {
         (self.gate_open(epoch) && lease.epoch == epoch && lease.valid()).then_some(epoch)
     }
 
-    /// Whether the gate stands open under the newest epoch.
+    /// Returns whether the write gate is open for `epoch`.
     #[must_use]
     pub fn gate_open(&self, epoch: Epoch) -> bool {
         self.desk().memory.gate == Some(epoch)
     }
 
-    /// Lets clients of an epoch in, or nobody any more.
+    /// Opens the write gate for an epoch, or closes it with `None`.
     pub(super) fn turn_gate(&self, open: Option<Epoch>) {
         self.desk().memory.gate = open;
         self.gate_turned.notify_one();
@@ -370,13 +371,13 @@ impl Node {
         }
     }
 
-    /// The reasons of this node's last decision.
+    /// Returns the reasons for this node's last decision.
     #[must_use]
     pub fn explain(&self) -> Vec<Reason> {
         self.desk().explain.clone()
     }
 
-    /// What the other nodes have reported within `age`.
+    /// Returns the other nodes' reports that are no older than `age`.
     pub(super) fn peers(&self, now: MonoTime, age: Duration) -> Vec<Shared<NodeReport>> {
         let view = self.reports.view();
         let fresh = view
@@ -386,14 +387,15 @@ impl Node {
         fresh.map(|(_, report)| report.clone()).collect()
     }
 
-    /// Keeps a receipt, and has it told to the coordinator at once.
+    /// Stores a fence receipt and reports it to the coordinator immediately.
     pub(super) fn give_receipt(&self, receipt: FenceReceipt) {
         let mut desk = self.desk();
         if desk
             .receipt
             .is_none_or(|old| (old.epoch, old.incarnation) <= (receipt.epoch, receipt.incarnation))
         {
-            // A clean shutdown's receipt says more than a later one of a kill that found nothing left to kill.
+            // Keep the receipt of a clean shutdown. It has the end of WAL, which a later receipt for the same epoch may
+            // lack.
             let keep = desk
                 .receipt
                 .is_some_and(|old| old.epoch == receipt.epoch && old.clean_end.is_some());
@@ -407,8 +409,7 @@ impl Node {
 }
 
 impl Node {
-    /// Changes what is known of the data directory, on disk first where it must not be forgotten. Nobody but the caller
-    /// waits for the disk.
+    /// Records the lineage of the data directory and whether it is unusable. Only the caller waits for the disk.
     pub(super) async fn mark(&self, lineage: Option<Epoch>, broken: bool) -> std::io::Result<()> {
         self.keep(|_| Marks {
             lineage,
@@ -418,7 +419,7 @@ impl Node {
         .await
     }
 
-    /// A rewind or a restore in `epoch` has ended, and the WAL that makes the data consistent is still to come.
+    /// Records that a rewind or restore finished in `epoch`, and that the data needs more WAL to become consistent.
     pub(super) async fn mark_rewound(&self, epoch: Epoch) -> std::io::Result<()> {
         self.keep(|_| Marks {
             lineage: Some(epoch),
@@ -428,7 +429,7 @@ impl Node {
         .await
     }
 
-    /// The server admits sessions, so its data are consistent.
+    /// Records that the data is consistent, which a server proves by accepting sessions.
     pub(super) async fn mark_consistent(&self) -> std::io::Result<()> {
         self.keep(|marks| Marks {
             rewound: false,
@@ -437,6 +438,7 @@ impl Node {
         .await
     }
 
+    /// Applies `change` to the data state, first on disk and then in memory.
     pub(super) async fn keep(&self, change: impl FnOnce(Marks) -> Marks) -> std::io::Result<()> {
         let file = self.marks.lock().await;
         let before = self.desk().marked();
@@ -453,7 +455,7 @@ impl Node {
     }
 }
 
-/// Does what waits for a disk where only the caller waits with it.
+/// Runs disk I/O on a blocking thread, so that only the caller waits for it.
 pub(super) async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> std::io::Result<T> {
@@ -471,7 +473,7 @@ impl Desk {
         }
     }
 
-    /// The mark for `rule`, if it was made.
+    /// Drops the WAL marker of a synchronous set change unless it belongs to `rule`.
     pub(super) fn keep_mark_only_for(&mut self, rule: Option<&SyncRule>) {
         if self
             .memory
@@ -484,12 +486,12 @@ impl Desk {
     }
 }
 
-/// What the core asks for, as the server's room takes it.
+/// Converts the core's configuration to the form that `agent_postgres` uses.
 pub(super) fn server_conf(conf: &Conf) -> ServerConf {
     started_conf(conf, None)
 }
 
-/// The same at a start. `recovery`: what a restored server is held at.
+/// Like [`server_conf`], for a server start. `recovery` is the target at which a restored server pauses.
 pub(super) fn started_conf(conf: &Conf, recovery: Option<Recovery>) -> ServerConf {
     ServerConf {
         upstream: conf.upstream.clone(),
@@ -502,8 +504,8 @@ pub(super) fn started_conf(conf: &Conf, recovery: Option<Recovery>) -> ServerCon
         standby_cluster: conf.standby_cluster,
         apply_delay_ms: conf.apply_delay_ms,
         settings: conf.settings.clone(),
-        // A server that restarts by itself may acknowledge commits before its new checkpointer has told the others
-        // that commits must wait. It ends instead, and comes back through the gate like any other.
+        // After an automatic restart, the server could acknowledge commits before the new checkpointer tells backends
+        // to wait for standbys. So it exits instead, and has to pass the promotion gate again.
         restart_after_crash: false,
         recovery,
         lowers_limits: false,

@@ -1,4 +1,4 @@
-//! The loop over this node's server: observe, decide, have it done, sleep until woken.
+//! The control loop for the local server: observes it, decides, starts the actions, and sleeps until woken.
 
 use super::at_work::{self, AtWork};
 use super::copying;
@@ -19,24 +19,24 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How long the loop sleeps when nothing wakes it.
+/// How long the loop sleeps if nothing wakes it.
 const CALM: Duration = Duration::from_millis(250);
-/// How long it sleeps while something is under way that no event announces.
+/// How long the loop sleeps while it waits for a change that raises no event.
 const BUSY: Duration = Duration::from_millis(10);
-/// How often the slots are looked after.
+/// How often the replication slots are maintained.
 const SLOTS: Duration = Duration::from_secs(2);
-/// How long a standby must have been seen streaming at each look before that counts. A receiver whose WAL is gone on the
-/// primary shows itself as streaming for a moment each time that it tries.
+/// How long a standby must stream at every observation before it counts as streaming. A WAL receiver whose WAL was
+/// removed from the primary appears to stream briefly on each attempt.
 const STEADY: Duration = Duration::from_secs(3);
-/// For how long a standby that does not stream is watched closely.
+/// How long a standby that is not streaming is polled at the short interval.
 const CONNECTS: Duration = Duration::from_secs(10);
 /// PostgreSQL tries `restore_command` before it streams. For this long after a change of primary the command is interrupted,
 /// because the first commit waits for a standby.
 const STREAM_FIRST: Duration = Duration::from_secs(5);
-/// How old another node's report may be.
+/// The maximum age of another node's report.
 pub(super) const REPORT_FRESH: Duration = Duration::from_secs(3);
 
-/// Runs until `stop` says so. The server is left as it is: the next agent adopts it.
+/// Runs until shutdown. The server keeps running, and the next agent adopts it.
 pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let Some(server) = &node.server else { return };
     let receipts = tokio::spawn(give_receipts(node.clone()));
@@ -58,7 +58,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     loop {
         let now = node.clock.now();
         node.heartbeat.send_replace(now);
-        // Read first: the state is at least as new.
+        // Read the index first, so that the state is at least as new.
         let index = node.consensus.applied_index();
         let current = state.borrow_and_update().clone();
         lease.borrow_and_update();
@@ -91,8 +91,8 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         }
         super::replay_conflicts::resolve(&node, &current, &pg);
         let is_standby = matches!(pg.server, Server::Standby(_));
-        // An agent before this one may have left clients shut out.
-        // Nobody was promoted with them, and the epoch that its node may hold still is over.
+        // An earlier agent may have left the kernel lease blocking clients. A standby that should be readable needs no
+        // lease: it was not promoted, and any epoch that its node still holds has ended.
         let restored = current.restores.running.is_some() && node.desk().memory.restored.is_some();
         let elsewhere = current.holder.is_some_and(|holder| holder != node.id());
         let to_be_read = restored || elsewhere || current.follows_another_site();
@@ -129,14 +129,16 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         }
     }
     if work.what(&node).is_some() {
-        // Nothing is begun after the loop's end.
+        // Finish the running actions. No new ones start after the loop.
         work.ended().await;
     }
     receipts.abort();
 }
 
-/// Looks at the server and lets everybody know. A server that does not run while something is `at_work` on it is being
-/// started, or taken away: there is nothing to see, and what was seen last grows old.
+/// Observes the server and publishes the result.
+///
+/// If no postmaster runs while `at_work` is set, the server is being started or replaced. The last observation is then
+/// returned and left to age.
 async fn look(node: &Arc<Node>, server: &ServerSide, now: MonoTime, at_work: bool) -> PgObservation {
     if at_work
         && server.instance.postmaster().borrow().is_none()
@@ -172,7 +174,7 @@ async fn look(node: &Arc<Node>, server: &ServerSide, now: MonoTime, at_work: boo
     pg
 }
 
-/// Whether two looks differ in nothing that others must hear of at once.
+/// Returns whether two observations agree on everything that other nodes must learn immediately.
 fn same_condition(old: &Server, new: &Server) -> bool {
     match (old, new) {
         (Server::Standby(old), Server::Standby(new)) => {
@@ -193,7 +195,8 @@ fn same_condition(old: &Server, new: &Server) -> bool {
     }
 }
 
-/// Decides, and has it done; says how long to sleep. `doing`: what is at work on the server already.
+/// Decides, starts the resulting actions and returns how long to sleep. `doing` describes the actions already in
+/// progress.
 fn turn(
     node: &Arc<Node>,
     server: &ServerSide,
@@ -203,9 +206,9 @@ fn turn(
     doing: Option<&str>,
     work: &mut AtWork,
 ) -> Duration {
-    // A job holds the server for minutes, and while it does nothing is decided that looks at the configuration.
+    // A job holds the operation lock for minutes. No decision that depends on the configuration is made meanwhile.
     let busy = node.desk().job.is_some();
-    // Its configuration depends on what the primary has of some settings.
+    // A standby's configuration depends on the primary's values of some settings.
     let outdated = matches!(pg.server, Server::Standby(_)) && server.instance.limits_have_changed();
     let hands = server.hands.try_lock();
     let hands = hands.map(|hands| hands.conf.clone().filter(|_| !outdated));
@@ -213,7 +216,7 @@ fn turn(
         (Some(doing), _) => (Some(doing), None),
         (None, Ok(conf)) => (None, conf),
         (None, Err(_)) if busy => (None, None),
-        // Whoever has pledged cuts the server off from its upstream.
+        // The only other holder of the lock is a pledge, which is disconnecting the server from its upstream.
         (None, Err(_)) => (Some("a pledge"), None),
     };
     let decision = {
@@ -255,7 +258,7 @@ fn turn(
         }
         desk.explain.clone_from(&decision.reasons);
         if desk.job.is_some() {
-            // While a copy is made, what it is made of is what people ask.
+            // During a copy, operators want to know why its source was chosen.
             let because = desk.copied_because.clone();
             desk.explain.extend(because);
         } else if decision.actions.is_empty() {
@@ -272,7 +275,7 @@ fn turn(
         decision.rule.as_str(),
         "server-starting" | "wait-for-the-mark" | "no-lease-yet" | "server-not-free"
     );
-    // One that comes back by the archive may take hours.
+    // Limit the fast polling, because catching up from the archive may take hours.
     let connecting = decision.rule == "not-streaming"
         && node
             .desk()
@@ -320,7 +323,7 @@ fn record_progress(node: &Node, view: &NodeView<'_>, actions: &[NodeAction], ind
 fn view<'a>(node: &Node, state: &'a ClusterState, pg: PgObservation, conf: Option<Conf>) -> NodeView<'a> {
     let now = node.clock.now();
     let lease = node.lease.status();
-    // Before the desk is locked below.
+    // This locks the driver state, so it must precede the lock below.
     let backup = copying::known_backup(node, now);
     let reports = node.reports.view();
     let holder = state
@@ -343,7 +346,7 @@ fn view<'a>(node: &Node, state: &'a ClusterState, pg: PgObservation, conf: Optio
     }
 }
 
-/// What was remembered of the last epoch's standbys means nothing in the next.
+/// Clears the memory that is valid only within one epoch.
 fn forget_epoch(node: &Node) {
     let mut desk = node.desk();
     desk.memory.absent_since.clear();
@@ -354,7 +357,7 @@ fn forget_epoch(node: &Node) {
     desk.memory.failed_rungs.clear();
 }
 
-/// Keeps the times that decisions look at.
+/// Updates the timestamps and other memory that decisions use.
 fn remember(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
     let now = node.clock.now();
     let holds = state.holder == Some(node.id());
@@ -366,7 +369,7 @@ fn remember(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
     desk.memory.recovery.track(pg, now);
     if desk.memory.rewound && matches!(pg.server, Server::Standby(_) | Server::Primary(_)) {
         drop(desk);
-        // If it fails it is tried again; until then a restart would only wait for a primary.
+        // A failure is retried. Until it succeeds, a restart would merely wait for a primary.
         let marking = node.clone();
         errand(node, Errand::MarkConsistent, async move {
             marking.mark_consistent().await.map_err(|error| error.to_string())
@@ -391,7 +394,7 @@ fn remember(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
             let steady = desk
                 .streaming_since
                 .is_some_and(|since| now.since(since) >= STEADY);
-            // One that replays what it fetches from the archive gets nearer without streaming.
+            // A standby that replays WAL from the archive makes progress without streaming.
             let end = standby.position.lsn.max(standby.replay);
             let nearer = desk.reached.replace(end).is_none_or(|before| end > before);
             if steady {
@@ -430,7 +433,8 @@ fn look_after_slots(node: &Arc<Node>, server: &ServerSide, state: &ClusterState)
         return;
     }
     let reports = node.reports.view();
-    // The primary keeps WAL for whoever may have left its line. Who streams by way of another standby has not.
+    // The primary retains WAL for any node that may have diverged. A node that streams on the current timeline, even
+    // through another standby, has not.
     let counts = |pg: &PgObservation| match &pg.server {
         Server::Standby(standby) if state.holder == Some(node.id()) => {
             let streams = standby
@@ -478,11 +482,11 @@ fn look_after_slots(node: &Arc<Node>, server: &ServerSide, state: &ClusterState)
     }
 }
 
-/// Turns each fence into a receipt, whoever ordered it: the driver, or the lease's thread.
+/// Turns each completed fence into a receipt, whether the driver or the lease thread requested it.
 async fn give_receipts(node: Arc<Node>) {
     let Some(server) = &node.server else { return };
     let mut fenced = server.fencer.watch();
-    // The lease's thread is older than this task: what it has fenced by now counts, too.
+    // The lease thread starts before this task, so it may already have fenced the server.
     if fenced.borrow().epoch > Epoch(0) {
         fenced.mark_changed();
     }
@@ -493,7 +497,7 @@ async fn give_receipts(node: Arc<Node>) {
         let was_primary = node.desk().promoted.take();
         if was_primary.is_some() {
             let node = node.clone();
-            // Nobody waits for a receipt longer than it takes.
+            // Run the hooks in the background, so that they do not delay the receipt.
             tokio::spawn(async move { node.tell(Moment::Demotion).await });
         }
         node.give_receipt(FenceReceipt {

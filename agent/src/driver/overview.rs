@@ -1,4 +1,4 @@
-//! The newest reports of all nodes, as this node has them, and the reasons behind the last decisions.
+//! The latest report of each node, and the reasons for the latest decisions.
 
 use super::Clock;
 use super::coordinator::Coordinator;
@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Shared by the reporter, the coordinator and the API. Cheap to clone.
+/// The latest report of each node, shared by the reporter, the coordinator and the API. Cheap to clone.
 #[derive(Clone)]
 pub struct Reports {
     clock: Clock,
@@ -24,7 +24,6 @@ pub struct Reports {
 }
 
 impl Reports {
-    /// No report yet.
     #[must_use]
     pub fn new(clock: Clock) -> Reports {
         Reports {
@@ -34,14 +33,14 @@ impl Reports {
         }
     }
 
-    /// Takes a report that was made `age` ago, unless a newer one is there.
+    /// Stores a report that was made `age` ago, unless a newer one exists.
     pub fn take(&self, report: NodeReport, age: Duration) {
         if self.insert(report, age) {
             self.announce();
         }
     }
 
-    /// Takes this node's own report, as of now, and wakes nobody.
+    /// Stores this node's current report without notifying watchers.
     pub(super) fn take_quietly(&self, own: NodeReport) {
         self.insert(own, Duration::ZERO);
     }
@@ -61,18 +60,17 @@ impl Reports {
         true
     }
 
-    /// Lets those who watch look again.
     pub(super) fn announce(&self) {
         self.arrived.send_modify(|count| *count += 1);
     }
 
-    /// Changes with every report that arrives. A receiver that looks elsewhere for a while misses none.
+    /// Returns a receiver that changes with every new report. It misses none that arrive while it is not waiting.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.arrived.subscribe()
     }
 
-    /// Forgets nodes that are no members any more.
+    /// Drops the reports of nodes that are no longer members.
     pub fn keep(&self, is_member: impl Fn(NodeId) -> bool) {
         let mut view = self.view.lock().unwrap_or_else(PoisonError::into_inner);
         if view.reports.keys().any(|node| !is_member(*node)) {
@@ -82,13 +80,13 @@ impl Reports {
         }
     }
 
-    /// All of them.
+    /// Returns a snapshot of all reports.
     #[must_use]
     pub fn view(&self) -> Arc<ClusterView> {
         self.view.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// How old a node's report is.
+    /// Returns the age of a node's report.
     #[must_use]
     pub fn age(&self, node: NodeId) -> Option<Duration> {
         let now = self.clock.now();
@@ -96,18 +94,17 @@ impl Reports {
     }
 }
 
-/// What the API shows of the driver.
+/// The driver's implementation of [`Overview`], for the API.
 pub struct DriverOverview {
     node: Arc<Node>,
     coordinator: Arc<Coordinator>,
     peers: Peers,
 }
 
-/// How long the Raft leader may take to explain itself.
+/// How long the Raft leader may take to return its reasons.
 const EXPLAIN: Duration = Duration::from_secs(2);
 
 impl DriverOverview {
-    /// Over this node and its coordinator.
     #[must_use]
     pub fn new(node: Arc<Node>, coordinator: Arc<Coordinator>) -> DriverOverview {
         DriverOverview {

@@ -1,5 +1,5 @@
-//! What an operator orders of the server beside this agent. The loop does the rest: it starts what was stopped, with everything that had
-//! waited for that, and copies what is to be copied.
+//! Handles operator requests for the local server: reload, reinitialization, settings validation and source cluster
+//! probes. The node loop performs the resulting copies and starts.
 
 use super::node::Node;
 use super::peers::{Peers, envelope, within};
@@ -14,21 +14,20 @@ use proto::supervision::{ProbeSiteRequest, TrySettingsReply, TrySettingsRequest}
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a server's programs may take for their opinion: for access rules they make a small database.
+/// How long a peer may take to validate settings. Validating `pg_hba.conf` entries runs `initdb`.
 const TRIAL: Duration = Duration::from_secs(20);
-/// How long a node may take to probe another site.
+/// How long a node may take to probe the source cluster.
 const PROBE: Duration = Duration::from_secs(6);
 /// How long a reinitialization request waits for the space check. The node loop repeats it without a time limit.
 const SPACE_CHECK: Duration = Duration::from_secs(5);
 
-/// The server beside this agent.
+/// The driver's implementation of [`ServerHere`], for the API.
 pub struct DriverServer {
     node: Arc<Node>,
     peers: Peers,
 }
 
 impl DriverServer {
-    /// That of this node.
     #[must_use]
     pub fn new(node: Arc<Node>) -> DriverServer {
         DriverServer {
@@ -37,7 +36,7 @@ impl DriverServer {
         }
     }
 
-    /// Why its data and its processes are not an operator's to order about at the moment.
+    /// Fails if this node is the primary, or if a procedure or job blocks its reinitialization.
     fn standby_in_hand(&self) -> Result<(), String> {
         let node = &self.node;
         let state = node.consensus.state();
@@ -73,7 +72,7 @@ impl DriverServer {
     }
 }
 
-/// What the programs of this node's server say of `settings`.
+/// Validates the JSON-encoded `settings` with this node's PostgreSQL binaries.
 pub(super) async fn try_settings(instance: &Instance, settings: &[u8]) -> TrySettingsReply {
     let tried = match serde_json::from_slice::<ServerSettings>(settings) {
         Ok(settings) => here(instance, settings).await,

@@ -1,5 +1,7 @@
-//! The passwords of the agents' roles in the databases: when the cluster has new ones, each server gets them while it runs. Connections that
-//! are there go on; a standby that connects in that moment tries again until both sides have the new ones.
+//! Applies new passwords of the agents' database roles to the running server.
+//!
+//! Existing connections are unaffected. A standby that connects during the change retries until both servers have the
+//! new passwords.
 
 use super::node::Node;
 use super::retry_log::Failures;
@@ -11,7 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How long a server that could not take them is left alone.
 const AGAIN: Duration = Duration::from_secs(1);
 
 /// Whether a running server still lacks the passwords of the cluster state in `view`.
@@ -21,7 +22,7 @@ pub(super) fn are_pending(node: &Node, view: &NodeView<'_>) -> bool {
         && node.desk().credentials.as_ref().is_some_and(|it| *it != wanted)
 }
 
-/// Runs until `stop` says so. `known`: what this node's server was given before. The state may be newer by now.
+/// Runs until shutdown. `known` is what the server was last given; the replicated state may already be newer.
 pub async fn keep_in_step(node: Arc<Node>, mut known: Credentials, mut stop: watch::Receiver<bool>) {
     let Some(server) = &node.server else { return };
     let mut states = node.consensus.watch();
@@ -36,7 +37,7 @@ pub async fn keep_in_step(node: Arc<Node>, mut known: Credentials, mut stop: wat
             pending = true;
         }
         if pending {
-            // Whoever is at work on the server writes its configuration as well.
+            // Actions also write the server's configuration, so take the operation lock.
             let _hands = server.hands.lock().await;
             let started = node.clock.now();
             match server.instance.take_up_credentials().await {

@@ -11,17 +11,15 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 
-/// One kept connection to each agent.
+/// A cache of one connection to each agent.
 pub(super) struct Peers {
     connector: Connector,
     channels: Mutex<BTreeMap<NodeId, (String, Channel)>>,
 }
 
-/// How long a connection attempt may take.
 const CONNECT: Duration = Duration::from_millis(500);
 
 impl Peers {
-    /// None yet; `connector` will open them.
     pub(super) fn new(connector: &Connector) -> Peers {
         Peers {
             connector: connector.clone(),
@@ -29,7 +27,7 @@ impl Peers {
         }
     }
 
-    /// A client for `node`'s agent; connects when it is first used. `None` if its address cannot be one.
+    /// Returns a lazily connecting client for the agent of `node`, or `None` if its address is unknown or invalid.
     pub(super) fn client(&self, state: &ClusterState, node: NodeId) -> Option<SupervisionClient<Channel>> {
         let peer = &state.members.get(&node)?.peer;
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
@@ -57,7 +55,7 @@ impl Peers {
     }
 }
 
-/// Says which cluster a message belongs to, who sends it, and for whom it is.
+/// Builds the header that identifies a message's cluster, sender and recipient.
 pub(super) fn envelope(state: &ClusterState, from: NodeId, to: NodeId) -> Envelope {
     Envelope {
         cluster_id: state.cluster_id.clone(),
@@ -66,7 +64,7 @@ pub(super) fn envelope(state: &ClusterState, from: NodeId, to: NodeId) -> Envelo
     }
 }
 
-/// Waits for a call no longer than `deadline`.
+/// Awaits a gRPC call for at most `deadline`.
 pub(super) async fn within<T>(
     deadline: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,

@@ -1,4 +1,4 @@
-//! Carries out one action of the node's decision.
+//! Executes the actions that `decide::node` returns.
 
 use super::copying;
 use super::node::{Desk, Errand, Node, ServerSide, server_conf};
@@ -25,16 +25,16 @@ use std::time::Duration;
 const STOP: Duration = Duration::from_secs(30);
 /// How long the archiver and WAL senders may make no progress after the shutdown checkpoint.
 const EXIT: Duration = Duration::from_secs(15);
-/// How long they may take at all while no node accepts writes.
+/// The total time that the archiver and WAL senders may take while no node accepts writes.
 const URGENT_EXIT: Duration = Duration::from_secs(2);
-/// How long one attempt to have a command committed may take.
+/// The timeout of one Raft proposal.
 pub(super) const PROPOSAL: Duration = Duration::from_secs(5);
-/// How long the loop waits for a fence to be done.
+/// How long an action waits for a fence to complete.
 const FENCE: Duration = Duration::from_secs(2);
-/// A rewind that failed so often is not tried again: the node is copied anew.
+/// After this many failed rewinds, the node is reinitialized.
 const REWINDS: u32 = 3;
 
-/// Why an action did not come off.
+/// An error from executing an action.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PerformError {
     #[error(transparent)]
@@ -55,7 +55,7 @@ pub(super) enum PerformError {
     Reinit(#[from] ReinitError),
 }
 
-/// Carries it out. Long ones go on beside the loop.
+/// Executes one action. Long actions are only started, and continue in the background.
 pub(super) async fn perform(
     node: &Arc<Node>,
     server: &ServerSide,
@@ -97,7 +97,8 @@ async fn dispatch(node: &Arc<Node>, server: &ServerSide, action: NodeAction) -> 
             let running = server.instance.postmaster().borrow().is_some();
             warn_if!(running || node.gate_open(epoch), %epoch, why, "fencing the server");
             node.lease.stop_renewing(epoch);
-            // A process in uninterruptible sleep may hold it up for as long as a disk stalls: the loop goes on meanwhile.
+            // A process in uninterruptible sleep can delay the fence for as long as its disk stalls. The loop must
+            // continue meanwhile.
             let _ = tokio::time::timeout(FENCE, server.fencer.end_server(epoch)).await;
             Ok(())
         }
@@ -163,7 +164,7 @@ async fn dispatch(node: &Arc<Node>, server: &ServerSide, action: NodeAction) -> 
     }
 }
 
-/// Runs a long job on the data directory; until it ends the server counts as busy.
+/// Starts a long job on the data directory, unless one is running. The server counts as busy until it finishes.
 fn job<F>(node: &Arc<Node>, name: &str, work: F)
 where
     F: Future<Output = Result<(), PerformError>> + Send + 'static,
@@ -199,7 +200,7 @@ where
     });
 }
 
-/// Runs an errand beside the loop, unless one of its kind is under way.
+/// Starts a background task, unless one of the same kind is running.
 pub(super) fn errand<F>(node: &Arc<Node>, kind: Errand, work: F)
 where
     F: Future<Output = Result<(), String>> + Send + 'static,
@@ -220,7 +221,7 @@ where
                 .record(started, now);
             let urgent = persistent || kind == Errand::Fence;
             warn_if!(urgent, error, "could not {}; retrying", kind.action());
-            // A failing errand must not be repeated as fast as the loop turns.
+            // Back off, so that a failing task is not retried in every iteration of the loop.
             tokio::time::sleep(Duration::from_millis(200)).await;
         } else {
             node.desk().errand_failures.remove(&kind);
@@ -237,7 +238,8 @@ pub(super) fn server_of(node: &Node) -> Result<&ServerSide, PgError> {
 }
 
 async fn create_database(node: Arc<Node>) -> Result<(), PerformError> {
-    // An agent whose state is old might not know that the database exists: the newest state has the last word.
+    // This agent's state may be too old to show that the database exists. A successful proposal confirms the choice
+    // against the latest state.
     let chosen = Command::ChooseCreator {
         node: node.id(),
         at: wall(),
@@ -258,7 +260,7 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
     let mut hands = server.hands.lock().await;
     super::wal_backlog::archive_before_rewind(&node, server).await;
     hands.conf = None;
-    // If the agent dies half way, its next life must not start what is left.
+    // If the agent dies during the rewind, its next start must not use the partial result.
     node.mark(None, true).await?;
     node.desk().memory.broken = false;
     match server.instance.rewind(&from).await {
@@ -297,7 +299,7 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
     }
 }
 
-/// After some of these the node is copied anew.
+/// Counts a failed rewind. After [`REWINDS`] failures in one epoch, the node is reinitialized.
 fn rewind_was_of_no_use(desk: &mut Desk, epoch: Epoch) {
     let before = if desk.rewind_failures.0 == epoch {
         desk.rewind_failures.1
@@ -318,7 +320,7 @@ async fn configure(
 ) -> Result<(), PerformError> {
     let mut hands = server.hands.lock().await;
     if conf.upstream.is_some() && node.has_pledged_to_stay_cut() {
-        // It pledged between the decision and now: to follow again would take the pledge back.
+        // The node pledged after the decision was made. Reconnecting to an upstream would break the pledge.
         return Ok(());
     }
     hands.conf = None;
@@ -330,7 +332,7 @@ async fn configure(
     Ok(())
 }
 
-/// Until its source answers a standby goes on serving reads: nothing could be done with it once it is stopped.
+/// Stops a diverged standby, but only once the rewind source responds. Until then it may as well serve reads.
 async fn stop_diverged(
     node: &Arc<Node>,
     server: &ServerSide,
@@ -341,7 +343,7 @@ async fn stop_diverged(
     {
         let mut desk = node.desk();
         if desk.memory.lineage == Some(epoch) {
-            // It was rewound, or thought to need no rewind, and is beyond the fork all the same.
+            // The standby was rewound, or seemed not to need it, and is still beyond the fork.
             rewind_was_of_no_use(&mut desk, epoch);
         }
         desk.memory.diverged = Some(epoch);
@@ -444,7 +446,7 @@ pub(super) async fn shut_down(
     }
 }
 
-/// Has a command committed, however long it takes, unless it is refused.
+/// Proposes `command` repeatedly until it is committed or rejected, or Raft stops.
 pub(super) async fn tell(node: &Arc<Node>, command: Command) -> Result<(), String> {
     let mut failures = Failures::default();
     loop {
@@ -470,7 +472,7 @@ async fn propose(node: Arc<Node>, command: Command) -> Result<(), String> {
         .map_err(|error| error.to_string())
 }
 
-/// Tells the operators something, in its own time.
+/// Records a cluster event for operators, in the background.
 pub fn note(node: &Arc<Node>, kind: &str, text: String) {
     let text = format!("{}: {text}", node.consensus.state().name_of(node.id()));
     let command = Command::Note {
@@ -517,8 +519,8 @@ pub(super) async fn restore_agent_lines(node: Arc<Node>) -> Result<(), String> {
 async fn mark_sync(node: Arc<Node>, rule: SyncRule, from_zero: bool) -> Result<(), String> {
     let server = server_of(&node).map_err(|error| error.to_string())?;
     if from_zero {
-        // The checkpointer tells the backends that commits must wait, and it re-reads its configuration before it
-        // begins a checkpoint: one that was asked for now proves that it has.
+        // The checkpointer is what tells backends to wait for standbys, and it reloads its configuration before each
+        // checkpoint. A checkpoint requested now therefore proves that it has the new rule.
         server
             .instance
             .checkpoint()

@@ -1,4 +1,4 @@
-//! A standby becomes the primary, and is shown to clients once a row of its epoch is acknowledged.
+//! Promotes a standby, and opens it to clients once the first commit of its epoch is acknowledged.
 
 use super::node::{Errand, Node, ServerSide, server_conf};
 use super::perform::{PerformError, errand, note, server_of, tell};
@@ -13,11 +13,11 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A promotion during which nothing was replayed for so long has failed; the epoch is given up.
+/// A promotion that replays nothing for this long has failed, and the lease is released.
 const PROMOTION: Duration = Duration::from_secs(30);
-/// How long one attempt to have the epoch's first row acknowledged may take.
+/// The timeout of one attempt to have the epoch's first commit acknowledged.
 const FIRST_ROW: Duration = Duration::from_secs(10);
-/// Setting the passwords needs a login, which a usual promotion does without.
+/// The delay before the passwords are set. That needs a login, which a normal promotion avoids.
 const ROLES_AFTER: Duration = Duration::from_millis(500);
 
 pub(super) async fn promote(
@@ -34,7 +34,7 @@ pub(super) async fn promote(
     }
     node.tell(Moment::BeforePromotion).await;
     if let Err(error) = node.lease.admits_clients().await {
-        // It would hold an epoch under which nobody may be served: another node shall have the next.
+        // This node could hold the epoch but serve no clients, so let another node have the next one.
         node.lease.stop_renewing(grant.epoch());
         server.fencer.end_server(grant.epoch()).await;
         return Err(error.into());
@@ -60,12 +60,12 @@ pub(super) async fn promote(
             node.desk().memory.copy_ordered = false;
             match configured {
                 Ok(_) => hands.conf = Some(conf),
-                // The next look has it done.
+                // The node loop applies it in its next iteration.
                 Err(error) => tracing::warn!(%error, "could not apply the new primary's configuration yet"),
             }
-            // From here on the data is this epoch's own line; an older mark says nothing any more.
+            // The data now defines this epoch's timeline history, so the earlier data state is obsolete.
             node.mark(Some(grant.epoch()), false).await?;
-            // A restore of the cluster ends with this; what it leaves undone is done at the next look.
+            // A promotion completes an in-place restore. If this fails, the node loop retries it.
             if let Err(error) = restoring::keep(node).await {
                 tracing::warn!(%error, "could not remove the restore marker");
             }
@@ -77,7 +77,7 @@ pub(super) async fn promote(
                 // PostgreSQL can keep rereading the damaged record instead of streaming it again.
                 node.desk().memory.copy_ordered = true;
             }
-            // What state it is in is not known: it must not stay.
+            // The server's state is unknown, so it must not keep running.
             node.lease.stop_renewing(grant.epoch());
             server.fencer.end_server(grant.epoch()).await;
             Err(error.into())
@@ -158,7 +158,7 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), Strin
         .back()
         .is_some_and(|record| matches!(record.cause, Cause::Creation | Cause::Adoption));
     if created {
-        // A server that went on running was not promoted, which is what else lets clients in.
+        // An adopted server skips the promotion, which is what normally opens the kernel lease.
         let admitted = node.lease.admits_clients().await;
         admitted.map_err(|error| error.to_string())?;
     }
@@ -201,7 +201,7 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), Strin
             node.roles_are_due.notify_one();
         }
     }
-    // pg_rewind of a returning server compares control files, and this one names the new timeline only now.
+    // `pg_rewind` compares control files, and this one records the new timeline only after a checkpoint.
     server
         .instance
         .checkpoint()

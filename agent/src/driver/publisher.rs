@@ -1,4 +1,4 @@
-//! Keeps the snapshot from which the health endpoints answer.
+//! Publishes the snapshot from which the health endpoints respond.
 
 use super::node::Node;
 use agent_core::health::{HealthSnapshot, HeldLease, LastKnown, Probe};
@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How often the snapshot is renewed although nothing has happened but what always does: renewals, looks, reports of others.
+/// How often the snapshot is refreshed if no event triggers it.
 const EVERY: Duration = Duration::from_millis(250);
-/// What happens within so short a time goes into one snapshot.
+/// Events within this time are combined into one snapshot.
 const TOGETHER: Duration = Duration::from_millis(5);
 
-/// The snapshot as of now.
+/// Builds a current snapshot.
 #[must_use]
 pub fn snapshot(node: &Node, name: &str, previous: &HealthSnapshot) -> HealthSnapshot {
     let postmaster = node
@@ -27,7 +27,7 @@ pub fn snapshot(node: &Node, name: &str, previous: &HealthSnapshot) -> HealthSna
     let state = node.consensus.state();
     let lease = node.lease.status();
     let held = lease.deadline.filter(|_| state.holder == Some(node.id()));
-    // A witness has no loop over a server that could hang.
+    // A witness has no node loop that could hang.
     let heartbeat = if node.server.is_some() {
         *node.heartbeat.borrow()
     } else {
@@ -60,7 +60,7 @@ pub fn snapshot(node: &Node, name: &str, previous: &HealthSnapshot) -> HealthSna
     }
 }
 
-/// Runs until `stop` says so.
+/// Runs until shutdown.
 pub async fn run(
     node: Arc<Node>,
     name: String,

@@ -18,10 +18,10 @@ use std::time::Duration;
 /// How long a failed volume check is reused by automatic retries, because the check measures every file.
 const RECHECK: Duration = Duration::from_secs(10);
 
-/// Short, because the standby follows no new primary meanwhile.
+/// The proposal timeout is short, because the standby follows no new primary meanwhile.
 const PROPOSE_WITHIN: Duration = Duration::from_secs(2);
 
-/// What the agent remembers in addition to the replicated request.
+/// Local reinitialization state, in addition to the replicated request.
 #[derive(Debug, Default)]
 pub(super) struct Reinit {
     /// A request that was made below the feature level of procedure records.

@@ -1,4 +1,4 @@
-//! Tells the coordinator what this node sees, several times a second and at once when it matters.
+//! Sends this node's report to the coordinator, periodically and after important changes.
 
 use super::node::Node;
 use super::peers::{Peers, envelope, within};
@@ -12,23 +12,21 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How often a report goes out although nothing has changed.
+/// How often a report is sent if nothing has changed.
 const EVERY: Duration = Duration::from_millis(250);
-/// The shortest pause between two reports.
 const AT_MOST_EVERY: Duration = Duration::from_millis(3);
-/// How long the coordinator may take to answer.
 const DEADLINE: Duration = Duration::from_millis(500);
 
-/// This node's report as of now.
+/// Builds this node's current report.
 #[must_use]
 pub fn report(node: &Node) -> NodeReport {
-    // Read first: the observation is at least as new.
+    // Read the progress first, so that the observation is at least as new.
     let progress = progress(node);
     let state = node.consensus.state();
     let lease = node.lease.status();
     let pg = node.observed.borrow().as_ref().map(|(_, pg)| pg.as_ref().clone());
     let desk = node.desk();
-    // Once the new server answers; what was seen last may still be the old one.
+    // Report the restart only once the new server responds. The last observation may still be of the old one.
     let answers = pg.as_ref().is_some_and(|pg| {
         let serves = matches!(pg.server, Server::Standby(_) | Server::Primary(_));
         serves && pg.postmaster_pid.is_some() && pg.postmaster_pid == desk.started
@@ -108,7 +106,7 @@ fn fencing(node: &Node) -> FencingReport {
     }
 }
 
-/// Runs until `stop` says so.
+/// Runs until shutdown.
 pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let peers = Peers::new(&node.connector);
     let mut state = node.consensus.watch();

@@ -1,7 +1,8 @@
-//! What a restore of the whole cluster does to this node's data directory.
+//! The file operations of an in-place restore on this node.
 //!
-//! A file in the agent's state directory says so, from before the old data are renamed until they are put back, or until
-//! the restored ones were promoted. While it is there the data directory is only started with its target.
+//! Invariant: a marker file exists in the state directory from before the old data directory is renamed until it is
+//! moved back or the restored server is promoted. While the marker exists, the server starts only with its recovery
+//! target.
 
 use super::marks::Marks;
 use super::node::{Node, on_disk};
@@ -20,24 +21,24 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the server may take to stop before it is restored over; nothing that it has is needed.
+/// How long the server may take to stop before the restore replaces its data.
 const STOP: Duration = Duration::from_secs(30);
 
-/// The content of the file.
+/// The contents of the marker file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RestoredMark {
     data: RestoredData,
-    /// Where the data from before are; `None` if there were none.
+    /// The location of the old data directory, or `None` if there was none.
     aside: Option<PathBuf>,
     #[serde(default, skip_serializing_if = "AsideCondition::is_sound")]
     aside_condition: AsideCondition,
-    /// What the server may fetch, once the data are ready.
+    /// The serialized recovery plan, which defines the WAL that the server may fetch once the data is ready.
     order: String,
-    /// The settings that hold it at its target.
+    /// The settings that pause the server at its recovery target.
     settings: Vec<(String, String)>,
 }
 
-/// What the agent knew about the data that was set aside, and must know again when it is put back.
+/// The state of the data directory that was set aside. It is reinstated if that directory is moved back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct AsideCondition {
     broken: bool,
@@ -50,7 +51,7 @@ impl AsideCondition {
     }
 }
 
-/// The file.
+/// The location of the marker file.
 #[derive(Debug, Clone)]
 pub(super) struct RestoredFile {
     path: PathBuf,
@@ -63,7 +64,7 @@ impl RestoredFile {
         }
     }
 
-    /// What it says, if it is there. An error: whose data the directory holds is not known.
+    /// Reads the marker, if there is one. After an error, it is unknown whether the data directory holds restored data.
     pub(super) fn load(&self) -> Result<Option<RestoredMark>, String> {
         let bytes = match fs::read(&self.path) {
             Ok(bytes) => bytes,
@@ -124,7 +125,7 @@ async fn set_restored(node: &Node, mark: Option<RestoredMark>) -> io::Result<()>
     Ok(())
 }
 
-/// The target that the server must be started with, if its data are restored ones that nobody was promoted with.
+/// Returns the recovery target that the server must start with, if its data is restored and not yet promoted.
 pub(super) fn recovery(node: &Node) -> Option<Recovery> {
     let desk = node.desk();
     let mark = desk.restored.as_ref().filter(|mark| mark.data.ready)?;
@@ -133,8 +134,8 @@ pub(super) fn recovery(node: &Node) -> Option<Recovery> {
     })
 }
 
-/// Whether the position of this node's server may be told with a pledge: restored data count once their restore is to be
-/// committed, and not before.
+/// Returns whether a pledge may include the server's position. Restored data counts only while its restore is being
+/// committed.
 pub(super) fn may_tell_position(node: &Node) -> bool {
     let state = node.consensus.state();
     let desk = node.desk();
@@ -144,7 +145,7 @@ pub(super) fn may_tell_position(node: &Node) -> bool {
         .is_none_or(|restored| restored.may_report_position(&state))
 }
 
-/// After a start of the agent: goes on giving the restored server its WAL.
+/// Resumes supplying WAL to the restored server after an agent restart.
 pub(crate) fn take_up(node: &Node, restores: &dyn Restores) {
     let order = {
         let desk = node.desk();
@@ -189,7 +190,7 @@ pub(super) async fn restore(
             act: Box::new(act),
             at: agent_ports::wall_time::stamp(),
         };
-        // It is for people; the next attempt tells again.
+        // This report is only for operators, and the next attempt sends it again.
         if let Err(error) = node.consensus.propose(command, Duration::from_secs(5)).await {
             tracing::warn!(%error, "could not report the restore failure to the cluster");
         }
@@ -220,7 +221,7 @@ async fn try_restore(
     server.instance.wait_exit(STOP).await?;
     let before = node.desk().restored.clone().filter(|mark| mark.data.id == *id);
     if let (true, Some(mark)) = (goes_on, &before) {
-        // The way from a newer backup would leave out the WAL that leads there from here.
+        // Keep the same backup. A plan from a newer one would omit WAL that this server still needs.
         target.backup = Some(mark.data.backup.clone());
     }
     let planned = restores
@@ -279,7 +280,7 @@ async fn blocking(work: impl FnOnce() -> Result<(), PgError> + Send + 'static) -
     Ok(())
 }
 
-/// The old data come back in place of the restored ones.
+/// Replaces the restored data directory with the old one.
 pub(super) async fn put_back(node: Arc<Node>, id: RequestId) -> Result<(), PerformError> {
     let server = server_of(&node)?;
     let mut hands = server.hands.lock().await;
@@ -311,7 +312,7 @@ pub(super) async fn put_back(node: Arc<Node>, id: RequestId) -> Result<(), Perfo
     Ok(())
 }
 
-/// The restored data are the cluster's from now on.
+/// Makes the restored data the cluster's data by removing the marker.
 pub(super) async fn keep(node: &Arc<Node>) -> Result<(), PerformError> {
     let Some(mark) = node.desk().restored.clone() else {
         return Ok(());
@@ -337,7 +338,7 @@ mod tests {
 
     #[test]
     fn the_mark_is_read_as_it_was_written_and_damage_is_no_absence() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let file = RestoredFile::new(dir.path());
         assert_eq!(file.load(), Ok(None));
         let mark = RestoredMark {

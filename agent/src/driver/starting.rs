@@ -1,4 +1,4 @@
-//! The start of this node's server, with what has waited for it.
+//! Starts the local server, and completes a pending restart.
 
 use super::node::{Node, ServerSide, started_conf};
 use super::perform::PerformError;
@@ -10,13 +10,14 @@ use std::sync::Arc;
 pub(super) async fn start(node: &Arc<Node>, server: &ServerSide, conf: Conf) -> Result<(), PerformError> {
     let mut hands = server.hands.lock().await;
     if conf.upstream.is_some() && node.has_pledged_to_stay_cut() {
-        // It pledged between the decision and now: to follow again would take the pledge back.
+        // The node pledged after the decision was made. Reconnecting to an upstream would break the pledge.
         return Ok(());
     }
     hands.conf = None;
     let state = node.consensus.state();
     let mut starting = started_conf(&conf, restoring::recovery(node));
-    // Nobody else takes over: what it writes before it is promoted again is on the line that goes on.
+    // In a restart in place no other node takes over, so WAL written before the next promotion stays in the cluster's
+    // timeline history.
     starting.lowers_limits = state.switchover.as_ref().is_some_and(|running| {
         (running.from, running.to) == (node.id(), node.id()) && running.epoch == state.epoch
     });

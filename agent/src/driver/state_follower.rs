@@ -1,6 +1,7 @@
-//! Passes each newly applied state on to the lease, and tells the cluster once the lease lives by it.
+//! Passes each newly applied state to the lease, and reports to the cluster when the lease relies only on the new
+//! voters.
 //!
-//! *Invariant:* a new epoch is taken up at once: disk, resolver and cluster are waited for beside.
+//! Invariant: a new epoch takes effect immediately. Disk writes, name resolution and proposals run in the background.
 
 use super::node::Node;
 use crate::lease::LeaseStatus;
@@ -11,16 +12,15 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// How often it is looked whether a voter does not answer, for its address may have changed: while this node renews, and
-/// while it does not.
+/// How often to check for silent voters, whose addresses may have changed. The first interval applies to the lease
+/// holder, the second to other nodes.
 const LOOK: Duration = Duration::from_millis(250);
 const LOOK_IDLY: Duration = Duration::from_secs(5);
-/// How long one attempt to have a command committed may take.
+/// The timeout of one Raft proposal.
 const PROPOSAL: Duration = Duration::from_secs(2);
-/// How long something that failed is not tried again.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Runs until `stop` says so, or no state can come any more.
+/// Runs until shutdown, or until Raft stops.
 pub async fn follow_state(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let mut states = node.consensus.watch();
     let mut leases = node.lease.watch();
@@ -51,7 +51,7 @@ pub async fn follow_state(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         tokio::select! {
             () = tokio::time::sleep(look) => {}
             changed = states.changed() => if changed.is_err() { return },
-            // Each renewal is of interest only while the voters are unsettled.
+            // Renewals matter here only during a change of voters.
             _ = leases.changed(), if unsettled => {}
             _ = names.changed() => {}
             () = allowing.ended() => {}
@@ -61,7 +61,7 @@ pub async fn follow_state(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Lets this node's voter promise what the newest terms ask for, which has to be on its disk first.
+/// Lets this node's voter give promises of the newly configured duration, which must be stored on disk first.
 async fn allow(node: Arc<Node>, promise: Duration) {
     let allowed = tokio::task::spawn_blocking(move || node.lease.allow_promises(promise)).await;
     let why = match allowed {
@@ -84,7 +84,7 @@ async fn settle(node: Arc<Node>, version: u64) {
     }
 }
 
-/// One thing that is done beside the loop, never twice at once.
+/// A background task of which at most one instance runs at a time.
 #[derive(Default)]
 struct Beside(Option<JoinHandle<()>>);
 
@@ -98,7 +98,7 @@ impl Beside {
     async fn ended(&mut self) {
         match &mut self.0 {
             Some(work) => {
-                // A panic ends the agent; there is nothing else that it could say.
+                // The only possible error is a panic, which aborts the agent.
                 let _ = work.await;
                 self.0 = None;
             }
@@ -107,8 +107,10 @@ impl Beside {
     }
 }
 
-/// The membership whose former voters are not needed any more, if there is one: whoever holds the epoch says so, and says it
-/// when nothing that it may still go by rests on them.
+/// Returns the voter set version whose former voters are no longer needed, if this node may report it.
+///
+/// The lease holder reports it once no deadline still in use relies on the former voters. Without a lease holder, any
+/// node may.
 fn settled(state: &ClusterState, me: NodeId, lease: &LeaseStatus) -> Option<u64> {
     let version = state.voters.version;
     let by_the_new = lease.valid() && lease.epoch == state.epoch && lease.voters == version;
@@ -155,7 +157,7 @@ mod tests {
         assert_eq!(
             settled(&state, NodeId(2), &lease(8)),
             None,
-            "it is not the holder's word"
+            "only the lease holder may report it"
         );
         let over = LeaseStatus {
             deadline: None,

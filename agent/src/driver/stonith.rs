@@ -1,5 +1,5 @@
-//! Fence devices at work: for the coordinator, for the other agents that ask what this one's devices say, and for an
-//! operator who tries them out.
+//! Operates the STONITH devices: for the coordinator's failovers, for requests from other agents, and for an operator's
+//! tests.
 
 use super::coordinator::Coordinator;
 use super::node::Node;
@@ -16,17 +16,17 @@ use proto::supervision::{FenceReply, FenceRequest};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long a device may take to say whether a machine is on, when an operator asks.
+/// How long a device may take to report the power state for an operator.
 const STATUS: Duration = Duration::from_secs(5);
-/// How much longer another agent is waited for than its device.
+/// Added to the device's timeout when waiting for another agent.
 const ON_THE_WAY: Duration = Duration::from_secs(1);
-/// How long one attempt to have the proof committed may take.
+/// The timeout of one Raft proposal.
 const PROPOSAL: Duration = Duration::from_secs(5);
-/// A node that has reported within this time is alive again, and is not turned off for an epoch that is over.
+/// A node that has reported within this time is alive again, so the power-off is not retried.
 const ALIVE: Duration = Duration::from_secs(3);
 
 impl Coordinator {
-    /// Has the machine of `target` turned off, beside everything else. One attempt at a time for an epoch.
+    /// Powers off the machine of `target` in the background. At most one attempt per epoch runs at a time.
     pub(super) fn turn_off(self: &Arc<Self>, state: &ClusterState, target: NodeId, epoch: Epoch) {
         {
             let memory = &mut self.desk().memory;
@@ -77,7 +77,7 @@ impl Coordinator {
         });
     }
 
-    /// One attempt; says whether the machine is off.
+    /// Makes one attempt. Returns whether the machine is off and the proof is committed.
     async fn attempt(
         &self,
         target: NodeId,
@@ -116,7 +116,7 @@ impl Coordinator {
         self.node.reports.announce();
         off
     }
-    /// Keeps how an attempt ended; says whether it is the first of this epoch that failed.
+    /// Records an attempt's result. Returns whether it is the first failure in this epoch.
     fn note_attempt(&self, epoch: Epoch, failure: Option<&String>, ended: bool) -> bool {
         let now = self.node.clock.now();
         let mut desk = self.desk();
@@ -145,7 +145,7 @@ fn proof(node: &Node, target: NodeId, epoch: Epoch, began: WallTime, off: Off) -
     }
 }
 
-/// Has the proof committed, however long that takes, unless it is refused.
+/// Proposes the proof repeatedly until it is committed or rejected, or Raft stops.
 async fn record(node: &Node, proof: StonithProof) -> Result<(), String> {
     let command = Command::RecordStonith {
         request: None,
@@ -163,7 +163,7 @@ async fn record(node: &Node, proof: StonithProof) -> Result<(), String> {
     }
 }
 
-/// What this node's own devices say or do, for another agent or for an operator.
+/// Uses this node's devices to query the power state of `target` or, with `off`, to power it off.
 pub(super) async fn use_devices(node: &Node, target: NodeId, off: bool) -> FenceReply {
     let begun = (Instant::now(), wall());
     let state = node.consensus.state();
@@ -207,14 +207,13 @@ fn power_name(power: Power) -> &'static str {
     }
 }
 
-/// The devices of all agents, for the API.
+/// Gives the API access to the fence devices of all agents.
 pub struct DriverDevices {
     node: Arc<Node>,
     peers: Peers,
 }
 
 impl DriverDevices {
-    /// Through this node and its connections.
     #[must_use]
     pub fn new(node: Arc<Node>) -> DriverDevices {
         DriverDevices {

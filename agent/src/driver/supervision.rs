@@ -1,4 +1,4 @@
-//! The gRPC service of the driver: what agents ask of each other about servers and leases.
+//! The driver's gRPC service, which agents use to exchange reports, promises and pledges.
 
 use super::coordinator::Coordinator;
 use super::node::{Node, ServerSide, server_conf};
@@ -22,19 +22,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tonic::{Request, Response, Status};
 
-/// How long a standby waits for WAL that the coordinator knows to be on its way.
+/// How long a standby waits for WAL that the coordinator knows was sent.
 const WAIT_FOR_WAL: Duration = Duration::from_millis(1_000);
-/// How long a release waits for whoever is at work on the server.
+/// How long a release waits for the server's operation lock.
 const WAIT_FOR_HANDS: Duration = Duration::from_millis(2_000);
 
-/// Answers the other agents.
+/// Handles requests from other agents.
 pub struct SupervisionService {
     node: Arc<Node>,
     coordinator: Arc<Coordinator>,
 }
 
 impl SupervisionService {
-    /// A service over this node.
     #[must_use]
     pub fn new(node: Arc<Node>, coordinator: Arc<Coordinator>) -> SupervisionService {
         SupervisionService { node, coordinator }
@@ -181,13 +180,13 @@ impl Supervision for SupervisionService {
     }
 }
 
-/// What a node answers to a release.
+/// A node's reply to a release request.
 pub(super) enum Released {
     Pledged(Release),
     Bound(Duration),
 }
 
-/// Pledges to `epoch`, and cuts the standby off from its upstream.
+/// Pledges to `epoch` and disconnects the standby from its upstream, unless this node is still bound by a promise.
 pub(super) async fn release(
     node: &Arc<Node>,
     epoch: Epoch,
@@ -223,7 +222,7 @@ async fn shared_position(node: &Arc<Node>, epoch: Epoch) -> Release {
     server.pledging.run(epoch, work).await.unwrap_or_default()
 }
 
-/// What a node that has pledged tells of its data: how far they reach, and which data these are.
+/// Returns the position, data directory ID and newest timeline that accompany a pledge.
 async fn tell(node: &Arc<Node>, epoch: Epoch) -> Release {
     let Some(server) = &node.server else {
         return Release::default();
@@ -235,7 +234,7 @@ async fn tell(node: &Arc<Node>, epoch: Epoch) -> Release {
     }
 }
 
-/// Waits a moment until the standby has the WAL up to `lsn`, or has no way to get it.
+/// Waits up to [`WAIT_FOR_WAL`] for the standby to receive WAL up to `lsn`.
 async fn receive_up_to(server: &ServerSide, lsn: Lsn) {
     let started = Instant::now();
     while started.elapsed() < WAIT_FOR_WAL {
@@ -247,8 +246,10 @@ async fn receive_up_to(server: &ServerSide, lsn: Lsn) {
     }
 }
 
-/// The replication half of a pledge. Without a position if this node's server does not run, or cannot be cut off: then it
-/// counts for nothing in the promotion gate.
+/// The replication part of a pledge: disconnects the standby and reads its end of WAL.
+///
+/// The result has no position if the server is not running or cannot be disconnected. The node then does not count in
+/// the promotion gate.
 async fn cut_off(node: &Arc<Node>, server: &ServerSide, epoch: Epoch) -> Release {
     if !may_tell_position(node) {
         return Release::default();
@@ -258,7 +259,7 @@ async fn cut_off(node: &Arc<Node>, server: &ServerSide, epoch: Epoch) -> Release
         .desk()
         .receipt
         .filter(|receipt| receipt.epoch.next() == epoch && receipt.clean_end.is_some())
-        // It is that of the data that were set aside.
+        // After a restore, the receipt describes the data directory that was set aside.
         .filter(|receipt| !restored && receipt.data.is_some());
     if let Some(receipt) = stopped
         && server.instance.data_id().await == receipt.data

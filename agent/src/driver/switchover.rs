@@ -150,7 +150,7 @@ impl Preparer<'_> {
         }
     }
 
-    /// Why the target could not take over at `mark` immediately.
+    /// Returns the reason why the target could not take over at `mark` immediately, if any.
     async fn obstacle(&self, mark: Lsn) -> Option<String> {
         let Switchover { from, to, .. } = self.switchover;
         let (state, reports, now) = (

@@ -1,4 +1,4 @@
-//! What a node does for a major upgrade beyond its own cluster's decisions.
+//! The driver's tasks for a major upgrade: hooks at cutover, and importing the old server's configuration.
 
 use super::node::{Node, server_conf};
 use crate::neighbours::Moment;

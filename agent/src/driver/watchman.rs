@@ -1,8 +1,9 @@
-//! The watchman over this node's server and disks: a thread that touches neither, so that no hung disk and no busy loop
-//! keeps a lease from being given up in time.
+//! Monitors the local server and its disks, and releases the lease if they are unhealthy.
 //!
-//! It asks the one pure rule for that ([`give_way`]) several times a second, with the probes' words and what is known
-//! in memory. The loop asks the same rule; whichever comes first does it, and the other finds it done.
+//! Several times a second, a dedicated thread evaluates [`give_way`] with the probe results and in-memory state. The
+//! node loop evaluates the same rule; whichever is first releases the lease.
+//!
+//! Invariant: the thread never accesses the server or a disk, so neither a hung disk nor a busy node loop can delay it.
 
 use super::node::{Node, ServerSide};
 use super::node_loop::REPORT_FRESH;
@@ -16,10 +17,11 @@ use tokio::sync::watch;
 
 const EVERY: Duration = Duration::from_millis(100);
 
-/// Starts the probes and the watchman; both end with `stop`.
+/// Starts the probes and the health monitor. Both run until shutdown.
 ///
 /// # Errors
-/// If the operating system gives no thread.
+///
+/// Fails if a thread cannot be spawned.
 pub fn start(node: &Arc<Node>, stop: watch::Receiver<bool>) -> std::io::Result<()> {
     let Some(server) = &node.server else { return Ok(()) };
     let ballast_bytes = node.consensus.state().settings.disk_ballast_bytes;
@@ -57,7 +59,7 @@ fn watch_once(node: &Node, server: &ServerSide, probing: &Probing) {
         probing.note_wal(end);
     }
     server.vitals.send_replace(vitals.clone());
-    // The usual case, and cheap: the rule asks for more than being late.
+    // Fast path: the rule never fires while all probes are on time.
     if vitals.are_in_time() {
         return;
     }
@@ -74,7 +76,7 @@ fn watch_once(node: &Node, server: &ServerSide, probing: &Probing) {
     }
 }
 
-/// What can be known without a lock that somebody may hold while he waits for a disk.
+/// Builds a view from cached observations. Takes no lock that is held during disk I/O.
 fn view<'a>(
     node: &Node,
     state: &'a agent_core::cluster::ClusterState,
@@ -90,7 +92,7 @@ fn view<'a>(
         now,
         pledge: lease.pledge,
         lease: lease.view(None),
-        // This and the guard bear only on what is promoted next, which is not for this thread to decide.
+        // The watchdog and the guard only affect promotions, which this thread does not decide.
         watchdog: None,
         backup: None,
         pg,

@@ -1,7 +1,7 @@
-//! Where the other voters' datagrams go.
+//! Tracks the addresses and responsiveness of the other voters.
 //!
-//! To the addresses that their names were looked up to, and to the one that their newest datagram came from. Neither
-//! takes the other's place: a record may be old, and what a datagram shows is only where its sender was.
+//! Datagrams go both to the addresses that a voter's name resolves to and to the source address of its latest datagram.
+//! Neither replaces the other: a DNS record may be stale, and a source address only shows where the sender was.
 
 use super::wire::{Datagram, Kind};
 use agent_core::ids::{Epoch, NodeId};
@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// How many renewals can await an answer and still be timed.
+/// How many unanswered renewals can be timed at once.
 const TIMED: usize = 32;
 
 /// The peers, the renewal interval, and when this node's latest renewals were sent.
@@ -19,25 +19,26 @@ pub(super) struct Addresses(BTreeMap<NodeId, Peer>, Duration, VecDeque<(Stamp, C
 
 #[derive(Debug, Default)]
 struct Peer {
-    /// `host:port`, as the member has announced it.
+    /// The `host:port` that the member announced.
     name: String,
     looked_up: Vec<SocketAddr>,
     came_from: Option<SocketAddr>,
-    /// Of its newest renewal, and of its newest answer to one of ours: what is sent again later is older.
+    /// The stamp of the peer's latest renewal and, in the next field, of its latest reply to ours. A replayed datagram
+    /// is never newer than these.
     asked: Stamp,
     answered: Stamp,
-    /// When its newest datagram came.
+    /// When the peer's latest datagram arrived.
     heard: Option<ClockReading>,
     longest_silence: Option<Duration>,
-    /// The incarnation of its agent, by its reports.
+    /// The incarnation of the peer's agent, according to its reports.
     agent: Option<u64>,
 }
 
-/// The epoch, the incarnation of the holder's agent, and the round: each renewal has a higher one than those before.
+/// The epoch, the incarnation of the lease holder's agent, and the round. It increases with every renewal.
 type Stamp = (Epoch, u64, u64);
 
 impl Addresses {
-    /// Takes over who the members are, and their names. Until a new name has an answer, the old one's address is used.
+    /// Replaces the member list. A changed name keeps its old addresses until it has been resolved.
     pub(super) fn follow(&mut self, members: BTreeMap<NodeId, String>) {
         self.0.retain(|node, _| members.contains_key(node));
         for (node, name) in members {
@@ -45,15 +46,15 @@ impl Addresses {
         }
     }
 
-    /// Takes over what a name was looked up to, if anything; says whether that is news.
+    /// Stores the resolved addresses of `name`, unless there are none. Returns whether they changed.
     pub(super) fn found(&mut self, node: NodeId, name: &str, addresses: Vec<SocketAddr>) -> bool {
         let peer = self.0.get_mut(&node).filter(|peer| peer.name == name);
         let news = peer.filter(|peer| !addresses.is_empty() && peer.looked_up != addresses);
         news.map(|peer| peer.looked_up = addresses).is_some()
     }
 
-    /// Takes note of where a datagram of this cluster came from, if its sender has sent none later; says whether that is so. Of
-    /// somebody unknown each is news.
+    /// Records an authenticated datagram and its source address, if it is the latest from its sender. Returns whether
+    /// it is. A datagram from an unknown node always counts as new.
     pub(super) fn heard(&mut self, datagram: &Datagram, from: SocketAddr, now: ClockReading) -> bool {
         let Some(peer) = self.0.get_mut(&datagram.from) else {
             return true;
@@ -66,7 +67,7 @@ impl Addresses {
         };
         let news = stamp > *newest;
         if news {
-            // One holder's agent sends a renewal in every interval.
+            // Within one epoch and incarnation, a renewal is sent in every interval, so a longer gap is a silence.
             if let Some(before) = peer.heard.filter(|_| (newest.0, newest.1) == (stamp.0, stamp.1)) {
                 peer.longest_silence = peer
                     .longest_silence
@@ -93,7 +94,7 @@ impl Addresses {
         self.2.push_front((stamp, now));
     }
 
-    /// Every address at which the node may be.
+    /// Returns every address at which `node` may be reachable.
     pub(super) fn of(&self, node: NodeId) -> impl Iterator<Item = SocketAddr> {
         let peer = self.0.get(&node);
         let looked_up = peer.into_iter().flat_map(|peer| peer.looked_up.iter().copied());
@@ -134,7 +135,7 @@ impl Addresses {
             .collect()
     }
 
-    /// The members' names, and when each was heard of last.
+    /// Returns each member's ID and name, and when its last datagram arrived.
     pub(super) fn names(&self) -> impl Iterator<Item = (NodeId, &str, Option<ClockReading>)> {
         self.0
             .iter()
@@ -274,6 +275,6 @@ mod tests {
         book.follow(BTreeMap::new());
         assert_eq!(of(&book), []);
         book.heard(&datagram(1, RENEW), at("10.0.0.1:7"), ClockReading::default());
-        assert_eq!(of(&book), [], "who is no member is not written to");
+        assert_eq!(of(&book), [], "a non-member has no address");
     }
 }

@@ -1,12 +1,13 @@
-//! The two clocks of a lease.
+//! Reads the two clocks that the lease uses: `CLOCK_BOOTTIME` and `CLOCK_MONOTONIC_RAW`.
 
 use agent_core::time::ClockReading;
 use nix::time::{ClockId, clock_gettime};
 
-/// Reads both clocks, now.
+/// Reads both clocks.
 ///
 /// # Panics
-/// If the kernel has no such clocks, which every Linux since 2.6.39 has: without them no lease can be held safely.
+///
+/// Panics if the kernel lacks either clock, because a lease would be unsafe. Linux has had both since 2.6.39.
 #[must_use]
 pub fn read() -> ClockReading {
     ClockReading {

@@ -1,4 +1,4 @@
-//! What the guard has been told of this node's lease, and what it has confirmed.
+//! The lease thread's connection to the guard: sends it deadlines and tracks which ones it has confirmed.
 
 use agent_core::ids::Epoch;
 use agent_core::time::ClockReading;
@@ -7,35 +7,37 @@ use socket2::Socket;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often a guard that has nothing to do is asked whether it is there.
+/// How often an idle guard is checked for liveness.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
-/// The guard as the lease sees it. A lease lasts no longer than the guard has confirmed: if the guard is lost, what is
-/// left of the last confirmation is the time in which another has to be there.
+/// The connection to the guard.
+///
+/// A lease lasts only until the deadline that the guard has confirmed. If the guard is lost, its replacement must be
+/// ready before that deadline.
 pub(super) struct Guarded {
     guard: Guard,
     line: Option<Arc<Socket>>,
     book: Book,
 }
 
-/// The same without its connection.
+/// The protocol state of [`Guarded`], without the socket.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Book {
-    /// What this guard was told last.
+    /// The last epoch and deadline that were sent to this guard.
     told: Option<(Epoch, ClockReading)>,
-    /// When it was told, or asked, what it has not answered yet.
+    /// When the oldest unanswered frame was sent.
     unanswered: Option<ClockReading>,
-    /// When it last said anything.
+    /// When the guard last replied.
     heard: Option<ClockReading>,
     confirmed: Option<ClockReading>,
-    /// The last request to this guard: until when to defer the kill, or not to defer it.
+    /// The last deferral request to this guard: the time of the deferred kill, or `None` to cancel the deferral.
     asked_to_defer: Option<Option<ClockReading>>,
     deferral: Deferral,
     /// The epoch for which an earlier agent has armed this guard.
     inherited: Option<Epoch>,
 }
 
-/// What the guard has said about deferring the kill.
+/// The guard's reply to a request to defer the kill.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 enum Deferral {
     #[default]
@@ -53,17 +55,17 @@ impl Guarded {
         }
     }
 
-    /// The connection, to wait on.
+    /// Returns the socket, for polling.
     pub fn line(&self) -> Option<Arc<Socket>> {
         self.line.clone()
     }
 
-    /// Why there is no guard; `None` while there is one.
+    /// Returns why there is no guard, or `None` if there is one.
     pub fn trouble(&self) -> Option<String> {
         self.guard.trouble()
     }
 
-    /// How much of a lease until `deadline` counts: as much as the guard has confirmed.
+    /// Caps `deadline` at the deadline that the guard has confirmed. Returns `None` if it has confirmed none.
     pub fn limit(&self, deadline: ClockReading) -> Option<ClockReading> {
         self.book.confirmed.map(|confirmed| confirmed.earlier(deadline))
     }
@@ -84,8 +86,8 @@ impl Guarded {
         self.line.is_some() && self.book.inherited == Some(epoch)
     }
 
-    /// Reads what the guard has said, tells it how long the lease lasts by now, and has it replaced if it has not
-    /// answered within `patience`. Gives the newest epoch whose server the guard has ended, if it says so.
+    /// Reads the guard's replies, sends it the current deadline, and has it replaced if it has not replied within
+    /// `patience`. Returns the latest epoch whose server the guard reports having killed.
     pub fn tend(
         &mut self,
         held: Option<(Epoch, ClockReading)>,
@@ -129,11 +131,11 @@ impl Guarded {
         ended
     }
 
-    /// The server of `epoch` has ended: nothing is to be guarded any more.
+    /// Disarms the guard after the server of `epoch` has stopped.
     pub fn disarm(&mut self, epoch: Epoch) {
         self.book.disarm();
         if let Some(line) = &self.line {
-            // A guard that cannot be told will find that there is nothing to end.
+            // If this fails, the guard finds nothing to kill at its deadline.
             let _ = guard::send(line, Frame::Disarm { epoch });
         }
     }
@@ -148,7 +150,7 @@ fn same(a: Option<&Arc<Socket>>, b: Option<&Arc<Socket>>) -> bool {
 }
 
 impl Book {
-    /// Another guard: it has been told nothing. What the one before has confirmed still limits the lease.
+    /// Resets the state for a new guard. The previous guard's confirmed deadline still limits the lease.
     fn new_guard(&mut self) {
         self.told = None;
         self.unanswered = None;
@@ -236,7 +238,7 @@ impl Book {
             .is_some_and(|since| now.any_reached(since.plus(patience)))
     }
 
-    /// What there is to be said, if anything.
+    /// Returns the next frame to send, if any: a new deadline or a liveness check.
     fn tell(&mut self, held: Option<(Epoch, ClockReading)>, now: ClockReading) -> Option<Frame> {
         if let Some((epoch, until)) = held.filter(|held| self.told != Some(*held)) {
             self.told = held;
@@ -290,7 +292,7 @@ mod tests {
         book.hear(armed(100), at(2));
         assert_eq!(book.confirmed, Some(at(100)));
         assert_eq!(book.tell(Some((EPOCH, at(125))), at(25)), arm(125));
-        assert_eq!(book.confirmed, Some(at(100)), "the guard has not said so yet");
+        assert_eq!(book.confirmed, Some(at(100)), "the guard has not confirmed it yet");
     }
 
     #[test]

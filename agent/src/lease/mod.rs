@@ -1,8 +1,10 @@
-//! The lease protocol's runtime: a plain OS thread with a UDP socket.
+//! Runs the lease protocol on a dedicated OS thread with a UDP socket.
 //!
-//! *Invariant:* nothing on the thread touches a disk, a resolver, a runtime or a lock that is held across any of them. The
-//! pledge is written by the requesting task, before the answer goes out; names are looked up beside ([`agent_ports::names`]).
-//! *Invariant:* the thread, and nobody else, ends the server when the lease runs out; it does not ask the driver.
+//! Invariants:
+//! * The thread never waits for a disk, name resolution, the async runtime, or a lock that is held across any of them.
+//!   The requesting task writes a pledge before replying, and names are resolved in the background
+//!   ([`agent_ports::names`]).
+//! * The thread itself triggers the fence when the lease expires, without involving the driver.
 
 mod addresses;
 pub mod clock;

@@ -1,4 +1,5 @@
-//! What a voter must not forget: its pledge, and how long its promises may be. One small file, written whole.
+//! A voter's durable state: its pledge and its longest possible promise. The file is checksummed and replaced
+//! atomically.
 
 use agent_core::ids::Epoch;
 use agent_ports::durable;
@@ -11,7 +12,7 @@ use std::time::Duration;
 const MAGIC: [u8; 8] = *b"pgPledg1";
 const LENGTH: usize = 8 + 8 + 8 + 4;
 
-/// The content of the file.
+/// The contents of the pledge file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pledge {
     /// No epoch below this one is supported.
@@ -20,10 +21,10 @@ pub struct Pledge {
     pub promise_limit: Duration,
 }
 
-/// Why the file cannot be used.
+/// An error from reading or writing the pledge file.
 #[derive(Debug, thiserror::Error)]
 pub enum PledgeError {
-    /// The operating system refused.
+    /// An I/O operation failed.
     #[error(
         "could not {doing} pledge file \"{path}\": {source}; check the disk, its free space and the \
          permissions"
@@ -33,7 +34,7 @@ pub enum PledgeError {
         path: PathBuf,
         source: io::Error,
     },
-    /// The content is not what was written.
+    /// The length, magic number or checksum is wrong.
     #[error(
         "pledge file \"{path}\" is damaged, so the pledges of this node are unknown; stop the agent, move \
          node.state_dir aside, and restart the agent to rejoin with a new identity"
@@ -41,14 +42,13 @@ pub enum PledgeError {
     Damaged { path: PathBuf },
 }
 
-/// The file.
+/// The location of the pledge file.
 #[derive(Debug, Clone)]
 pub struct PledgeFile {
     path: PathBuf,
 }
 
 impl PledgeFile {
-    /// The file in the agent's state directory.
     #[must_use]
     pub fn new(state_dir: &Path) -> PledgeFile {
         PledgeFile {
@@ -56,10 +56,7 @@ impl PledgeFile {
         }
     }
 
-    /// What it says; the default if there is none yet.
-    ///
-    /// # Errors
-    /// If it cannot be read, or is damaged.
+    /// Reads the pledge, or returns the default if the file does not exist.
     pub fn load(&self) -> Result<Pledge, PledgeError> {
         let mut bytes = Vec::new();
         match File::open(&self.path) {
@@ -91,10 +88,7 @@ impl PledgeFile {
         })
     }
 
-    /// Replaces it; durable on return.
-    ///
-    /// # Errors
-    /// If it cannot be written; the old content then stands, or the new.
+    /// Replaces the file durably. After an error, the file has either the old or the new contents.
     pub fn store(&self, pledge: Pledge) -> Result<(), PledgeError> {
         let mut bytes = Vec::with_capacity(LENGTH);
         bytes.extend_from_slice(&MAGIC);

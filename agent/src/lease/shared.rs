@@ -25,26 +25,26 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// What the rest of the agent sees of the lease.
+/// A snapshot of the lease, for the rest of the agent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LeaseStatus {
     /// The epoch that this node renews, or renewed last.
     pub epoch: Epoch,
-    /// When the lease is over; `None` before a majority has confirmed it, and once it is over.
+    /// When the lease expires. `None` until a majority has confirmed it, and after it has ended.
     pub deadline: Option<ClockReading>,
-    /// The newest epoch whose server this agent has ended.
+    /// The latest epoch whose server this agent has fenced.
     pub fenced: Epoch,
     /// The epoch that this node's voter has pledged to.
     pub pledge: Epoch,
-    /// When the newest renewal that a majority acknowledged was about to be sent; `None` where no lease is valid.
+    /// The clock reading before the latest renewal that a majority acknowledged. `None` without a valid lease.
     pub renewed: Option<ClockReading>,
-    /// The terms by which the next renewal is sent.
+    /// The timing parameters for the next renewal.
     pub timing: Timing,
-    /// The membership whose voters support all that this node may go by; see [`agent_core::lease::Support`].
+    /// The version of the voter set that gave every deadline still in use; see [`agent_core::lease::Support`].
     pub voters: u64,
     /// The lease has expired and the server is frozen, but the lease can resume.
     pub suspended: bool,
-    /// It is suspended, or was a moment ago.
+    /// The lease is suspended, or was until recently.
     pub just_resumed: bool,
     /// The guard enforces a deadline of this epoch that an earlier agent gave it.
     pub inherited: bool,
@@ -60,7 +60,7 @@ impl LeaseStatus {
             .is_some_and(|deadline| !clock::read().any_reached(deadline))
     }
 
-    /// The lease as a decision sees it.
+    /// Converts the status to the input of a decision.
     #[must_use]
     pub fn view(&self, unguarded: Option<String>) -> LeaseView {
         LeaseView {
@@ -74,7 +74,6 @@ impl LeaseStatus {
         }
     }
 
-    /// Whether `next` says nothing new but that the lease was renewed.
     fn is_renewed_by(&self, next: &LeaseStatus) -> bool {
         let renewed = LeaseStatus {
             deadline: self.deadline.and(next.deadline),
@@ -84,7 +83,7 @@ impl LeaseStatus {
         renewed == *next
     }
 
-    /// How much of the lease is left.
+    /// Returns the remaining time of the lease.
     #[must_use]
     pub fn left(&self) -> Duration {
         self.deadline
@@ -92,7 +91,7 @@ impl LeaseStatus {
     }
 }
 
-/// Why the kernel does not let clients through yet.
+/// Why the kernel lease could not be opened to clients.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelRefusal {
     #[error("lease expired before the packet filter accepted clients")]
@@ -106,37 +105,37 @@ pub enum KernelRefusal {
     Failed(KernelLeaseError),
 }
 
-/// How often a member's name is looked up again: in general, and while the member does not answer.
+/// How often a member's name is resolved again. The second interval applies while the member is silent.
 const LOOKED_UP: Duration = Duration::from_secs(10);
 const LOOKED_UP_IN_VAIN: Duration = Duration::from_secs(1);
 
-/// How long a replaced key of the datagrams is taken.
+/// How long a replaced datagram key is still accepted.
 const FORMER_KEY: Duration = Duration::from_secs(60);
 
-/// How long the kernel may take to let clients through.
+/// How long to wait for the packet filter to open.
 const KERNEL_ANSWERS: Duration = Duration::from_millis(500);
 
-/// What a node answers when it is asked to release an epoch.
+/// A voter's reply to a release request.
 #[derive(Debug)]
 pub enum ReleaseAnswer {
     /// The pledge is on disk.
     Pledged,
-    /// It is still bound for so long; nothing was changed.
+    /// The voter is still bound for this long, and has not pledged.
     Bound(Duration),
 }
 
-/// What ends the server, or keeps it from its clients, when the lease is over. A witness has none of it.
+/// The mechanisms that kill the server or block its clients when the lease expires. A witness has none.
 #[derive(Clone, Default)]
 pub struct Fences {
-    /// Ends its processes.
+    /// Kills the server's processes.
     pub fencer: Option<Fencer>,
-    /// Does so from outside of the agent.
+    /// Kills them from a separate process.
     pub guard: Option<Guard>,
-    /// Lets no client through.
+    /// Blocks the server's TCP traffic.
     pub kernel: Option<KernelLease>,
 }
 
-/// The lease of this node: its voter, and its holder side when it has one. Cheap to clone.
+/// A handle to this node's roles in the lease protocol: voter and, at times, lease holder. Cheap to clone.
 #[derive(Clone)]
 pub struct Lease {
     pub(super) shared: Arc<Shared>,
@@ -149,16 +148,16 @@ pub(super) struct Shared {
     pub(super) fencer: Option<Fencer>,
     pub(super) kernel: Option<KernelLease>,
     names: Names,
-    /// How often the lease's thread has come round.
+    /// The number of iterations of the lease thread.
     pub(super) turns: AtomicU64,
     file: PledgeFile,
-    /// One writer of the pledge file at a time, so that an older pledge never replaces a newer one.
+    /// Serializes writes of the pledge file, so that an older pledge never replaces a newer one.
     writing: Mutex<()>,
 }
 
 impl Shared {
     pub(super) fn lock(&self) -> MutexGuard<'_, Sides> {
-        // The agent aborts on a panic, so a poisoned lock is never seen in production; in tests its content is whole.
+        // The agent aborts on a panic, so the lock is poisoned only in tests.
         self.sides.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -184,24 +183,21 @@ impl Shared {
 }
 
 impl Lease {
-    /// The lease as it is now.
+    /// Returns the current status.
     #[must_use]
     pub fn status(&self) -> LeaseStatus {
         self.shared.lock().status()
     }
 
-    /// Nothing of this node writes under `epoch`, or an earlier one, now or later: the kernel lets everybody through.
+    /// Lets all traffic pass. The caller guarantees that this node never again writes in `epoch` or an earlier one.
     pub fn needs_no_lease(&self, epoch: Epoch) {
         if let Some(kernel) = &self.shared.kernel {
             kernel.want(epoch, Wanted::Unarmed);
         }
     }
 
-    /// Waits until the kernel lets clients through for this lease and no longer, before the server is promoted. Returns at
-    /// once where there is no kernel lease.
-    ///
-    /// # Errors
-    /// If the kernel refuses, or the lease has ended.
+    /// Opens the packet filter until the lease's deadline, and waits for that to take effect. This precedes a
+    /// promotion. Returns immediately without a kernel lease.
     pub async fn admits_clients(&self) -> Result<(), KernelRefusal> {
         let Some(kernel) = &self.shared.kernel else {
             return Ok(());
@@ -219,27 +215,28 @@ impl Lease {
         }
     }
 
-    /// Changes as long as the lease's thread does not hang: it turns many times a second.
+    /// Returns a counter that increases many times a second unless the lease thread hangs.
     #[must_use]
     pub fn turns(&self) -> u64 {
         self.shared.turns.load(Ordering::Relaxed)
     }
 
-    /// Why this node has no guard, without which it holds no lease; `None` while it has one, or needs none.
+    /// Returns why this node has no guard, and therefore cannot hold a lease. `None` if it has one or needs none.
     #[must_use]
     pub fn guard_trouble(&self) -> Option<String> {
         self.shared.lock().guarded.as_ref()?.trouble()
     }
 
-    /// Sees each change of the lease; it is not woken by a renewal, of which there are several a second.
+    /// Returns a receiver for changes of the lease. Ordinary renewals do not wake it.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<LeaseStatus> {
         self.shared.status.subscribe()
     }
 
-    /// Takes over what the replicated state says: who holds which epoch, who votes, where they are, and the terms. Waits for
-    /// nothing: a voter whose address is not known yet is written to as soon as it is ([`Lease::look_addresses_up`]). Terms
-    /// that ask for a longer promise than this node's own voter may give ([`Lease::allows`]) are not taken over yet.
+    /// Applies the replicated state: epoch, lease holder, voters, addresses and timing. Never blocks.
+    ///
+    /// A voter with an unresolved name gets renewals once it is resolved ([`Lease::look_addresses_up`]). Timing that
+    /// needs a longer promise than the local voter may give ([`Lease::allows`]) is not applied yet.
     pub fn follow(&self, me: NodeId, state: &ClusterState) {
         let names = state.members.iter().map(|(node, member)| (*node, &member.peer));
         let found = names
@@ -299,8 +296,8 @@ impl Lease {
         self.wake();
     }
 
-    /// Takes over the addresses that the members' names have by now, and has the names looked up again beside: now and
-    /// then, and soon where a voter does not answer.
+    /// Applies the latest resolved addresses, and starts background lookups for outdated ones. The names of silent
+    /// voters are resolved more often.
     pub fn look_addresses_up(&self) {
         let now = clock::read();
         let sides = self.shared.lock();
@@ -321,22 +318,23 @@ impl Lease {
             news |= self.shared.lock().peers.found(node, &name, found);
         }
         if news {
-            // Whoever could not be reached shall hear of the lease at once.
+            // Renew immediately, because a voter that was unreachable may now be reachable.
             self.shared.lock().next_renewal = now;
             self.wake();
         }
     }
 
-    /// Whether this node's voter may give promises of that length: see [`Lease::allow_promises`].
+    /// Returns whether the local voter may give a promise of this duration; see [`Lease::allow_promises`].
     #[must_use]
     pub fn allows(&self, promise: Duration) -> bool {
         self.shared.lock().voter.promise_limit() >= promise
     }
 
-    /// Lets the voter promise as long as the newest terms ask, once its disk covers it.
+    /// Raises the voter's longest promise to `limit`, after storing it in the pledge file.
     ///
     /// # Errors
-    /// If the pledge file cannot be written; shorter promises are still given.
+    ///
+    /// Fails if the file cannot be written. The voter then still gives shorter promises.
     pub fn allow_promises(&self, limit: Duration) -> Result<(), PledgeError> {
         let _one_writer = self.shared.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let pledge = {
@@ -364,13 +362,13 @@ impl Lease {
         sides.peers.longest_silences_ms()
     }
 
-    /// What the coordinator is told of this node's voter.
+    /// Returns the voter's report for the coordinator.
     #[must_use]
     pub fn voter_report(&self, next: Epoch) -> VoterReport {
         self.shared.lock().voter.report(next, clock::read())
     }
 
-    /// How much longer the voter is bound to epochs below `next`, given a proof that arrived with the question.
+    /// Returns how much longer this node is bound to epochs below `next`, taking `receipt` into account.
     #[must_use]
     pub fn bound_for(&self, next: Epoch, receipt: Option<&FenceReceipt>) -> Duration {
         let mut sides = self.shared.lock();
@@ -380,10 +378,11 @@ impl Lease {
         sides.bound_for(next, clock::read())
     }
 
-    /// Pledges to `next`, if nothing binds the voter; the pledge is on disk on return. Blocks on the disk.
+    /// Pledges to `next` unless this node is still bound. Blocks until the pledge is on disk.
     ///
     /// # Errors
-    /// If the pledge cannot be written. The voter supports no earlier epoch all the same, and nobody was told.
+    ///
+    /// Fails if the pledge cannot be written. The voter still rejects earlier epochs, but the pledge is not reported.
     pub fn release(&self, next: Epoch, receipt: Option<&FenceReceipt>) -> Result<ReleaseAnswer, PledgeError> {
         let _one_writer = self.shared.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let pledge = {
@@ -407,7 +406,7 @@ impl Lease {
         Ok(ReleaseAnswer::Pledged)
     }
 
-    /// The server of `epoch` was ended: this agent never renews that epoch again.
+    /// Records that the server of `epoch` was fenced. This agent never renews that epoch again.
     pub fn fenced(&self, epoch: Epoch) {
         // First, or the end of the lease would close the packet filter briefly. That resets the connection of a standby
         // that is still receiving the shutdown checkpoint.
@@ -422,7 +421,7 @@ impl Lease {
         self.shared.publish(sides);
     }
 
-    /// Stops renewing `epoch` before its server has been ended; what is left of the lease is not used.
+    /// Ends the lease of `epoch` early, before its server has been fenced.
     pub fn stop_renewing(&self, epoch: Epoch) {
         let mut sides = self.shared.lock();
         if let Some(holder) = sides.holder.as_mut().filter(|holder| holder.epoch() <= epoch) {
@@ -434,7 +433,7 @@ impl Lease {
     }
 
     pub(super) fn wake(&self) {
-        // A datagram to ourselves ends the thread's wait; if it is lost, the wait ends by itself soon after.
+        // An empty datagram to our own socket wakes the thread. If it is lost, the thread's wait times out soon.
         if let Ok(address) = self.shared.socket.local_addr() {
             let _ = self.shared.socket.send_to(&[], address);
         }
@@ -460,7 +459,7 @@ impl Lease {
             fenced: Epoch(0),
             voters: LeaseVoters::default(),
             peers: Addresses::default(),
-            // No lease is longer than the promise that it rests on.
+            // No lease outlasts the promises that support it.
             support: Support::unknown(now.plus(pledge.promise_limit)),
             timing: Timing::default(),
             next_renewal: now,

@@ -1,4 +1,4 @@
-//! Both sides of the lease on one node: the voter, and the holder's, with what they say is to be done now.
+//! The lease state of one node: its voter and lease holder state machines, and the actions that they require.
 
 use super::addresses::Addresses;
 use super::clock;
@@ -13,34 +13,34 @@ use agent_core::timing::Timing;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// How often a holder asks until a first majority has answered.
+/// The renewal interval until a majority has acknowledged the lease.
 const FIRST_RENEWALS: Duration = Duration::from_millis(50);
-/// How long the probes of a resumed server may still be late.
+/// How long after a suspension the server's health probes may still be late.
 const RECOVERY: Duration = Duration::from_secs(3);
 
-/// What the lease's thread and the rest of the agent share under one lock; nothing here waits for anything.
+/// The state that the lease thread and the rest of the agent share under one lock. No method blocks.
 pub(super) struct Sides {
     pub(super) me: NodeId,
     pub(super) incarnation: u64,
     pub(super) key: Option<Key>,
-    /// The one before, and until when others may still use it: they hear of a new one at other moments.
+    /// The previous key, and until when it is accepted. Nodes learn of a new key at different times.
     pub(super) former_key: Option<(Key, ClockReading)>,
     pub(super) voter: Voter,
     pub(super) holder: Option<Holder>,
-    /// The holder side of the epoch before, while this node goes on in the next without a stop.
+    /// The previous epoch's holder state, kept while this node continues into the next epoch without interruption.
     pub(super) before: Option<Holder>,
     pub(super) fenced: Epoch,
     pub(super) voters: LeaseVoters,
     pub(super) peers: Addresses,
-    /// Whose voters support what this node may go by.
+    /// Tracks which voter set gave the deadlines that may still be in use.
     pub(super) support: Support,
     pub(super) timing: Timing,
     pub(super) next_renewal: ClockReading,
-    /// The process that ends the server if this one does not; `None` on a witness.
+    /// The connection to the guard. `None` on a witness.
     pub(super) guarded: Option<Guarded>,
     /// How long a server may stay frozen after its lease has expired. Zero kills it at once.
     pub(super) suspension: Duration,
-    /// The cluster's feature level and settings allow that.
+    /// Whether the cluster's feature level and settings allow suspension.
     pub(super) may_suspend: bool,
     /// Until when the voters and the guard are asked to wait for this agent's restart.
     pub(super) restart_by: Option<ClockReading>,
@@ -49,7 +49,7 @@ pub(super) struct Sides {
 }
 
 impl Sides {
-    /// The keys that a datagram may bear, the present one first.
+    /// Returns the keys that are accepted for datagrams, the current one first.
     pub(super) fn keys(&self, now: ClockReading) -> impl Iterator<Item = &Key> {
         let former = self.former_key.as_ref();
         let former = former.filter(|(_, until)| !now.any_reached(*until));
@@ -113,21 +113,22 @@ impl Sides {
             .or(is_at_risk.then(|| deadline.plus(self.suspension)))
     }
 
-    /// The holder sides that a majority of the voters supports now: two, while one epoch passes into the next without a
-    /// stop. The lease that is held is then the longer one.
+    /// Returns the holder states with a valid lease. There are two during an uninterrupted change of epoch, and the
+    /// later deadline then applies.
     fn supported(&self, now: ClockReading) -> impl Iterator<Item = &Holder> {
         let sides = [self.holder.as_ref(), self.before.as_ref()].into_iter().flatten();
         sides.filter(move |holder| holder.valid(now))
     }
 
-    /// Until when a majority of the voters supports this node.
+    /// Returns the latest deadline that a majority of the voters has acknowledged.
     pub(super) fn confirmed_by_voters(&self, now: ClockReading) -> Option<ClockReading> {
         self.supported(now)
             .filter_map(Holder::deadline)
             .max_by_key(|deadline| deadline.boot_ns.min(deadline.raw_ns))
     }
 
-    /// Has the guard know until when the server may write. If it has ended the server already, the lease is over.
+    /// Sends the guard the current deadline. If the guard has already killed the server, ends the lease and returns
+    /// that epoch.
     pub(super) fn tend_guard(&mut self, now: ClockReading) -> Option<Epoch> {
         let until = self.confirmed_by_voters(now);
         let epoch = self.holder.as_ref().map(Holder::epoch);
@@ -167,8 +168,9 @@ impl Sides {
         }
     }
 
-    /// Whether a lease was held and none is now: the server must end. What was fenced has had its end already: it says
-    /// nothing about a later epoch, whose first renewal may still be under way.
+    /// Returns the epoch to fence if a lease was held and none is valid now.
+    ///
+    /// Epochs that were already fenced are ignored, because the first renewal of a later epoch may still be in flight.
     pub(super) fn ran_out(&mut self, now: ClockReading) -> Option<Epoch> {
         let fenced = self.fenced;
         // The rest of the fence time remains for the kill.
@@ -196,7 +198,7 @@ impl Sides {
         over.then_some(newest)
     }
 
-    /// How long this node is bound to epochs below `next`: as a voter, and as a holder whose own lease still runs.
+    /// Returns how long this node is bound to epochs below `next`, as a voter or by its own valid lease.
     pub(super) fn bound_for(&self, next: Epoch, now: ClockReading) -> Duration {
         let own = [self.holder.as_ref(), self.before.as_ref()].into_iter().flatten();
         let held = own
@@ -209,7 +211,7 @@ impl Sides {
         self.voter.bound_for(next, now).max(left)
     }
 
-    /// The renewals to send now.
+    /// Starts a renewal round and returns the datagrams to send.
     pub(super) fn renewals(&mut self, now: ClockReading) -> Vec<(SocketAddr, Datagram)> {
         let Some(holder) = self.holder.as_mut().filter(|holder| holder.epoch() > self.fenced) else {
             return Vec::new();
@@ -217,7 +219,7 @@ impl Sides {
         let Some(renewal) = holder.renew(now) else {
             return Vec::new();
         };
-        // Before the first majority every moment counts; afterwards the profile says how often.
+        // Renew rapidly until the first majority, and then at the configured interval.
         let pause = if holder.valid(now) {
             self.timing.renew()
         } else {
@@ -265,7 +267,7 @@ impl Sides {
         out
     }
 
-    /// Takes a voter's word that it is bound to `epoch`.
+    /// Records that voter `by` has acknowledged a renewal of `epoch`.
     fn acknowledged(&mut self, epoch: Epoch, round: u64, by: NodeId, now: ClockReading) {
         let sides = [self.holder.as_mut(), self.before.as_mut()].into_iter().flatten();
         for holder in sides.filter(|holder| holder.epoch() == epoch) {
@@ -277,7 +279,7 @@ impl Sides {
         }
     }
 
-    /// Those of whom nothing was heard since the renewal before the last one, while this node renews.
+    /// Returns whether a voter last heard at `heard` has missed two of this node's renewals.
     pub(super) fn is_silent(&self, heard: Option<ClockReading>, now: ClockReading) -> bool {
         let renews = self
             .holder
@@ -290,7 +292,7 @@ impl Sides {
         renews && heard.is_none_or(|heard| now.any_reached(heard.plus(patience)))
     }
 
-    /// Takes a datagram; gives the answer that goes back to its sender, if there is one.
+    /// Handles a datagram, and returns the reply for its sender, if any.
     pub(super) fn receive(
         &mut self,
         datagram: Datagram,
@@ -303,7 +305,8 @@ impl Sides {
         let answers = !matches!(datagram.kind, Kind::Renew { .. });
         let news =
             (!answers || datagram.incarnation == self.incarnation) && self.peers.heard(&datagram, from, now);
-        // A renewal that comes again, whoever sends it, would bind this voter for longer than its holder asked.
+        // Ignore a repeated renewal, whatever its sender. It would bind this voter for longer than the lease holder
+        // asked.
         if !answers && !news {
             return None;
         }
@@ -358,7 +361,7 @@ mod tests {
         }
     }
 
-    /// A node whose lease of epoch 5 has run out at 100 ms, and which has just been granted epoch 6.
+    /// Returns a node whose lease of epoch 5 expires at 100 ms, and which has just been granted epoch 6.
     fn granted_again(fenced: u64) -> Sides {
         let lease = Duration::from_millis(100);
         let mut voters = LeaseVoters::default();

@@ -1,4 +1,4 @@
-//! The thread itself: wait for a datagram or for the next thing that is due.
+//! The lease thread's loop: waits for a datagram, a reply from the guard or the next deadline.
 
 use super::clock;
 use super::guarded::Guarded;
@@ -16,10 +16,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Why the lease could not be set up.
+/// An error from starting the lease thread.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The UDP port is not to be had.
+    /// The UDP port could not be bound.
     #[error(
         "could not listen on UDP {address} for lease renewals: {source}; free the port, or change peer.listen"
     )]
@@ -29,21 +29,19 @@ pub enum StartError {
     },
     #[error(transparent)]
     Pledge(#[from] PledgeError),
-    /// The operating system gave no thread.
+    /// The thread could not be spawned.
     #[error("could not start the lease thread: {0}; raise the thread limit")]
     Thread(std::io::Error),
 }
 
-/// The longest wait for a datagram; bounds how late a change that arrived by another way is noticed.
+/// The longest wait for a datagram. It bounds how late the thread notices changes made by other threads.
 const LONGEST_WAIT: Duration = Duration::from_millis(50);
 /// Short, so that a guard that fails to freeze the server is noticed well within the fence time.
 const WHILE_SUSPENDED: Duration = Duration::from_millis(5);
 
-/// Starts the lease: the voter at once, the holder side when [`Lease::follow`] says that this node holds an epoch.
-/// `promise` is what the configured terms ask of a voter, so that a new node can vote from its first moment.
+/// Starts the lease thread. The node votes immediately, and renews once [`Lease::follow`] shows that it holds an epoch.
 ///
-/// # Errors
-/// If the port is taken, the pledge file is unusable, or no thread is to be had.
+/// `promise` is the configured promise duration, which lets a new node vote from the start.
 pub fn start(
     address: SocketAddr,
     state_dir: &Path,
@@ -103,7 +101,7 @@ fn run(shared: &Arc<Shared>) {
         }
         let mut sides = shared.lock();
         let now = clock::read();
-        // Who writes by the former key is answered by it.
+        // Reply with the key that the sender used, which may be the former one.
         let Some((datagram, key)) = sides.keys(now).find_map(|key| {
             let datagram = Datagram::decode(&buffer[..length], key)?;
             Some((datagram, key.clone()))
@@ -119,7 +117,7 @@ fn run(shared: &Arc<Shared>) {
     }
 }
 
-/// Waits for a datagram, or for the guard to say something.
+/// Waits for a datagram or a frame from the guard, for at most `wait`.
 fn wait_for(socket: &UdpSocket, guard: Option<&Socket>, wait: Duration) {
     let mut polled = vec![PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
     polled.extend(guard.map(|guard| PollFd::new(guard.as_fd(), PollFlags::POLLIN)));
@@ -128,7 +126,7 @@ fn wait_for(socket: &UdpSocket, guard: Option<&Socket>, wait: Duration) {
     }
 }
 
-/// Does what is due, and says how long nothing else will be; with the guard's connection, which may end the wait.
+/// Performs the work that is due. Returns the time until more is due, and the guard's socket to poll.
 fn step(shared: &Shared) -> (Duration, Option<Arc<Socket>>) {
     let now = clock::read();
     let mut sides = shared.lock();
@@ -176,7 +174,7 @@ fn step(shared: &Shared) -> (Duration, Option<Arc<Socket>>) {
 }
 
 fn send(shared: &Shared, to: SocketAddr, bytes: &[u8]) {
-    // A renewal that cannot be sent is one that is lost: the next one, or the end of the lease, answers it.
+    // A failed send equals a lost datagram, which the protocol tolerates.
     if let Err(error) = shared.socket.send_to(bytes, to) {
         tracing::debug!(%to, %error, "could not send a lease datagram");
     }

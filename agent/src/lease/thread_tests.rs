@@ -1,4 +1,4 @@
-//! Leases of one process, over real sockets and a resolver that does what the test says.
+//! Tests of several leases in one process, with real sockets and a scripted resolver.
 
 use super::*;
 use agent_core::cluster::{ClusterState, Command, Member, MemberKind, Secrets};
@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Instant;
 
-/// The addresses of names; a look-up of any other name hangs.
+/// A fake resolver. Looking up a name that it does not have blocks.
 #[derive(Default)]
 struct Records(Mutex<BTreeMap<String, SocketAddr>>);
 
 impl LookUp for Records {
     fn look_up(&self, name: &str) -> std::io::Result<Vec<SocketAddr>> {
         loop {
-            if let Some(found) = self.0.lock().expect("whole").get(name) {
+            if let Some(found) = self.0.lock().expect("not poisoned").get(name) {
                 return Ok(vec![*found]);
             }
             std::thread::sleep(Duration::from_millis(1));
@@ -30,7 +30,7 @@ struct Place {
 }
 
 fn place(records: &Arc<Records>, incarnation: u64) -> Place {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let free = UdpSocket::bind("127.0.0.1:0").expect("a port");
     let address = free.local_addr().expect("bound");
     drop(free);
@@ -51,7 +51,7 @@ fn place(records: &Arc<Records>, incarnation: u64) -> Place {
     }
 }
 
-/// A cluster of nodes with these addresses, numbered from 1; node 1 holds epoch 1.
+/// Returns a cluster of nodes with these addresses, numbered from 1. Node 1 holds epoch 1.
 fn state(peers: &[&str]) -> ClusterState {
     let ids = || (1..).map(NodeId);
     let members = ids().zip(peers).map(|(id, peer)| {
@@ -109,7 +109,7 @@ fn an_epoch_is_taken_up_while_the_name_of_another_voter_hangs() {
     assert_eq!(
         holder.lease.status().voters,
         1,
-        "there was no earlier life that could go by more"
+        "no earlier incarnation could have a later deadline"
     );
 }
 
@@ -117,11 +117,11 @@ fn an_epoch_is_taken_up_while_the_name_of_another_voter_hangs() {
 fn a_voter_that_moved_is_found_again_and_the_holder_is_known_by_its_datagrams() {
     let records = Arc::new(Records::default());
     let (holder, voter) = (place(&records, 1), place(&records, 1));
-    // Nobody answers there any more.
+    // The voter's old address, which no longer replies.
     let before = UdpSocket::bind("127.0.0.1:0").expect("a port");
-    let put = |address| records.0.lock().expect("whole").insert("w:7".to_owned(), address);
+    let put = |address| records.0.lock().expect("not poisoned").insert("w:7".to_owned(), address);
     put(before.local_addr().expect("bound"));
-    // The voter cannot look the holder up at all.
+    // The voter cannot resolve the lease holder's name.
     let state = state(&["dead:7", "w:7"]);
     voter.lease.follow(NodeId(2), &state);
     holder.lease.follow(NodeId(1), &state);

@@ -1,11 +1,12 @@
-//! The datagrams of the lease: fixed size, authenticated, and of no use outside their cluster.
+//! The wire format of lease datagrams. They have a fixed size and are authenticated with a per-cluster key.
 
 use agent_core::ids::{Epoch, NodeId};
 use hmac::{Hmac, Mac};
 use sha2::{Digest, Sha256};
 use std::time::Duration;
 
-/// `magic, version, kind, 2 spare | from, to | epoch, round | incarnation, duration` and half an HMAC-SHA256.
+/// The datagram size: `magic, version, kind, 2 spare | from, to | epoch, round | incarnation, duration`, followed by
+/// the first half of an HMAC-SHA256.
 pub const LENGTH: usize = 8 + 6 * 8 + TAG;
 const TAG: usize = 16;
 const MAGIC: [u8; 4] = *b"pgLs";
@@ -16,7 +17,7 @@ const VERSION: u8 = 1;
 pub struct Key([u8; 32]);
 
 impl Key {
-    /// The key that follows from the cluster's identity and a secret that only its members have.
+    /// Derives the key from the cluster ID and a secret that only the members know.
     #[must_use]
     pub fn derive(cluster_id: &str, secret: &str) -> Key {
         let mut hash = Sha256::new();
@@ -28,7 +29,7 @@ impl Key {
     }
 
     fn tag(&self, message: &[u8]) -> [u8; TAG] {
-        // HMAC takes keys of any length, so this cannot fail; a zero tag would only make the message refused.
+        // HMAC accepts keys of any length, so this cannot fail. A zero tag would only cause the message to be rejected.
         let Ok(mut mac) = Hmac::<Sha256>::new_from_slice(&self.0) else {
             return [0; TAG];
         };
@@ -47,36 +48,37 @@ impl Key {
     }
 }
 
-/// One datagram.
+/// A lease protocol message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Datagram {
     pub from: NodeId,
     pub to: NodeId,
     pub epoch: Epoch,
-    /// Which renewal it belongs to.
+    /// The renewal round.
     pub round: u64,
-    /// Of the holder's agent.
+    /// The incarnation of the lease holder's agent.
     pub incarnation: u64,
     pub kind: Kind,
 }
 
-/// What it says.
+/// The type of a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Be bound to the epoch for so long.
+    /// Asks the voter to be bound to the epoch for `promise`.
     Renew { promise: Duration },
-    /// I am.
+    /// The voter is bound as requested.
     Granted,
-    /// I have pledged to this epoch.
+    /// The voter refuses, because it has pledged to the later epoch `to`.
     Pledged { to: Epoch },
-    /// My disk does not cover so long a promise yet.
+    /// The voter refuses, because its pledge file does not yet cover so long a promise.
     TooLong,
-    /// My agent is restarting: wait this long after this renewal before a failover. Older agents ignore it.
+    /// The lease holder's agent is restarting. Voters wait `patience` after this renewal before a failover. Older
+    /// agents ignore it.
     Restarting { patience: Duration },
 }
 
 impl Datagram {
-    /// Its bytes.
+    /// Serializes and signs the datagram.
     #[must_use]
     pub fn encode(&self, key: &Key) -> [u8; LENGTH] {
         let (kind, number) = match self.kind {
@@ -106,7 +108,7 @@ impl Datagram {
         bytes
     }
 
-    /// Reads a datagram; `None` for anything that is not one of this cluster.
+    /// Parses a datagram. Returns `None` if it is malformed or not signed with `key`.
     #[must_use]
     pub fn decode(bytes: &[u8], key: &Key) -> Option<Datagram> {
         if bytes.len() != LENGTH || bytes[..4] != MAGIC || bytes[4] != VERSION {

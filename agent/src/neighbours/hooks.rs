@@ -1,9 +1,10 @@
-//! The operator's own programs, told of promotions, demotions and restarts of this node's server.
+//! Runs the operator's hooks on promotions, demotions and restarts of the local server.
 //!
-//! They run one after the other, in the order of what has happened. What an event of a newer epoch has overtaken is not run any more: a
-//! program that moves an address must not do so for a primary that is none by now.
+//! Hooks run one at a time, in event order. An event that a newer epoch has superseded is skipped, so that a hook never
+//! moves an address to a former primary.
 //!
-//! A file records that `promotion` has run and `demotion` has not, so that the next agent runs it after a crash.
+//! A file records that `promotion` has run and `demotion` has not, so that the next agent runs `demotion` after a
+//! crash.
 
 use crate::config::Hook;
 use agent_core::cluster::Command;
@@ -21,21 +22,20 @@ use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, oneshot};
 
-/// Between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);
 const NOTED_WITHIN: Duration = Duration::from_secs(10);
 
-/// What a program can be told of.
+/// An event that triggers hooks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Moment {
     BeforePromotion,
-    /// Clients are let in.
+    /// The new primary has started to accept clients.
     Promotion,
     /// A switchover is about to shut this primary down.
     BeforeDemotion,
-    /// This node's server, which was the primary, has ended.
+    /// The local server, which was the primary, has stopped.
     Demotion,
-    /// An operator restarts the server.
+    /// An operator has requested a restart of the server.
     BeforeRestart,
     Restart,
 }
@@ -50,7 +50,7 @@ impl Moment {
         Moment::Restart,
     ];
 
-    /// As it is written in the configuration, and told.
+    /// Returns the name used in the configuration and passed to hooks.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -64,7 +64,7 @@ impl Moment {
     }
 }
 
-/// Tells the programs. Cheap to clone.
+/// A handle for queuing hook events. Cheap to clone.
 #[derive(Clone)]
 pub struct Hooks {
     hooks: Arc<Vec<Hook>>,
@@ -74,7 +74,7 @@ pub struct Hooks {
     was_promoted: Arc<AtomicBool>,
 }
 
-/// Where the hooks keep their state.
+/// The paths of the hooks' state files.
 pub struct HookFiles {
     promoted: PathBuf,
     /// During a major upgrade, both agents of a node share it, so that one's `demotion` ends before the other's `promotion`.
@@ -82,7 +82,8 @@ pub struct HookFiles {
 }
 
 impl HookFiles {
-    /// `is_beside`: another agent, whose state directory contains this one's, has started this agent.
+    /// `is_beside` is set for the new cluster's agent in a major upgrade, whose state directory is inside the old
+    /// agent's.
     #[must_use]
     pub fn new(state_dir: &std::path::Path, is_beside: bool) -> HookFiles {
         let shared = state_dir.parent().filter(|_| is_beside).unwrap_or(state_dir);
@@ -96,7 +97,7 @@ impl HookFiles {
     fn begin(&self, moment: Moment) -> std::io::Result<File> {
         let lock = File::options().create(true).append(true).open(&self.lock)?;
         lock.lock()?;
-        // It need not be durable, and a failover must not wait for a flush. A reboot also drops addresses.
+        // The file need not be durable, and a failover must not wait for a flush. A reboot also drops addresses.
         if moment == Moment::Promotion {
             File::create(&self.promoted)?;
         }
@@ -107,7 +108,7 @@ impl HookFiles {
 struct Told {
     moment: Moment,
     epoch: Epoch,
-    /// Dropped when every program has ended.
+    /// Dropped when all hooks for the event have finished.
     _done: oneshot::Sender<()>,
 }
 
@@ -141,7 +142,7 @@ impl Hooks {
         self.was_promoted.swap(false, Ordering::SeqCst)
     }
 
-    /// Tells them. Comes back at once, unless a program is marked with `wait` for this.
+    /// Queues the hooks for `moment`. Returns immediately unless one of them has `wait = true`.
     pub async fn tell(&self, moment: Moment, epoch: Epoch) {
         let concerned = |hook: &&Hook| hook.on.contains(&moment);
         let (some, waits) = {
@@ -161,7 +162,7 @@ impl Hooks {
             _done: done,
         };
         if self.queue.send(told).is_ok() && waits {
-            // It is dropped and never sent.
+            // The sender is only ever dropped, so the error is expected.
             let _ = ended.await;
         }
     }
@@ -214,7 +215,7 @@ async fn run_all(
                 at: stamp(),
             };
             let consensus = consensus.clone();
-            // The next program must not wait for a Raft leader.
+            // The next hook must not wait for a Raft leader.
             tokio::spawn(async move {
                 if let Err(error) = consensus.propose(command, NOTED_WITHIN).await {
                     tracing::warn!(%error, "could not record the hook result as a cluster event");
@@ -225,20 +226,22 @@ async fn run_all(
             report(failure);
         }
         if moment == Moment::Demotion {
-            // If it stays, the next agent repeats the hooks.
+            // If the removal fails, the next agent repeats the hooks.
             drop(tokio::fs::remove_file(&files.promoted).await);
         }
     }
 }
 
-/// `told`: the newest epoch that programs were told of something in; `newest`: that of the cluster, which may be another node's. A demotion
-/// still counts then.
+/// Returns whether an event of `epoch` is obsolete.
+///
+/// `told` is the epoch of the latest queued event, which supersedes all earlier ones. `newest` is the cluster's epoch,
+/// possibly another node's, which supersedes only promotions.
 fn is_overtaken(moment: Moment, epoch: Epoch, told: Epoch, newest: Epoch) -> bool {
     let of_a_primary = matches!(moment, Moment::BeforePromotion | Moment::Promotion);
     told > epoch || (of_a_primary && newest > epoch)
 }
 
-/// Runs a program until it succeeds, as often as it may be tried; what came of it, in words.
+/// Runs a hook until it succeeds or has no tries left. Returns a description of the outcome.
 async fn attempts(
     hook: &Hook,
     event: &Told,
@@ -291,7 +294,7 @@ async fn run(hook: &Hook, event: &Told, consensus: &dyn Consensus) -> Result<(),
     let work = async {
         let mut child = command.spawn().map_err(|error| error.to_string())?;
         if let Some(mut stdin) = child.stdin.take() {
-            // One that reads nothing has its reasons; its status counts.
+            // A hook need not read its input. Only its exit status counts.
             let _ = stdin.write_all(text.as_bytes()).await;
         }
         child.wait_with_output().await.map_err(|error| error.to_string())

@@ -1,5 +1,6 @@
-//! Programs around the cluster that are told of what happens: the operator's own, and poolers. Nothing here decides anything, and nothing
-//! waits for them unless the operator has said so.
+//! Integrations that react to cluster events: hooks, PgBouncer and the virtual IP.
+//!
+//! They make no decisions, and the agent waits for them only if the operator has configured that.
 
 mod address;
 mod hooks;

@@ -1,5 +1,5 @@
-//! What is kept allocated on a volume so that it can be given up when the volume is full: a server that has no room
-//! for its WAL cannot start, nor clean up.
+//! The ballast file: reserved space that is freed when a volume is full. Without space for WAL, the server can neither
+//! start nor clean up.
 
 use super::volume::Room;
 use nix::fcntl::posix_fallocate;
@@ -7,12 +7,11 @@ use std::fs::File;
 use std::io::Error;
 use std::path::Path;
 
-/// It is given up when less than this is free, bytes: one segment of WAL.
+/// A volume is full when fewer bytes than this are free: one WAL segment.
 const FULL: u64 = 16 << 20;
-/// The ballast is at most this part of its volume.
+/// The ballast is at most the volume's size divided by this.
 const PART: u64 = 100;
 
-/// What is to be done about it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Plan {
     Keep,
@@ -20,9 +19,9 @@ pub(super) enum Plan {
     Make,
 }
 
-/// How large it is to be, bytes: what the setting says, or a hundredth of a small volume.
+/// Returns the ballast size in bytes: the setting, but at most 1% of the volume.
 pub(super) fn wanted(setting: u64, room: Room) -> u64 {
-    // In whole pages, so that what is found is what was asked for.
+    // Round down to whole pages, so that the allocated size matches the request.
     setting.min(room.total / PART) / 4096 * 4096
 }
 
@@ -31,11 +30,11 @@ pub(super) fn is_full(room: Room, want: u64) -> bool {
     room.free < FULL.min(want)
 }
 
-/// What to do with `held` bytes where `want` are to be kept.
+/// Decides what to do with a file of `held` bytes when the target size is `want`.
 pub(super) fn plan(room: Room, held: u64, want: u64) -> Plan {
     // A file system may round what it allocates up by a little.
     let fits = held >= want && held <= want + want / 8;
-    // Made only where there is far more room than is taken, so that it is not given up again at once.
+    // Require much more free space than the file takes, so that it is not released again immediately.
     let has_room = room.free >= want.saturating_mul(4);
     match held {
         0 if want > 0 && has_room => Plan::Make,
@@ -50,7 +49,7 @@ pub(super) fn make(path: &Path, bytes: u64) -> Result<(), Error> {
     let file = os_account::managed::open(path, File::options().write(true).create(true).truncate(false), 0)?;
     let length = i64::try_from(bytes).map_err(Error::other)?;
     if let Err(error) = posix_fallocate(&file, 0, length) {
-        // A part of it would be taken for what another setting had asked for.
+        // A partial file would be mistaken for one from a different setting.
         drop(file);
         os_account::managed::remove_file(path)?;
         return Err(error.into());
@@ -79,7 +78,7 @@ mod tests {
         assert_eq!(plan(free(5_000), want, want), Plan::Keep);
         assert_eq!(plan(free(16), want, want), Plan::Keep);
         assert_eq!(plan(free(15), want, want), Plan::Release);
-        // What was given up counts as room now; that alone must not bring it back.
+        // The released space is free now, but that alone must not recreate the file.
         assert_eq!(plan(free(15 + 64), 0, want), Plan::Keep);
         assert_eq!(plan(free(255), 0, want), Plan::Keep);
         assert_eq!(plan(free(256), 0, want), Plan::Make);

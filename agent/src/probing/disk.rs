@@ -1,4 +1,4 @@
-//! The probes of the disks: a write of one page that is on the disk when it returns, as a commit's is.
+//! Disk probes: a synchronous write of one page, like that of a commit.
 
 use super::volume::{Room, Volume};
 use super::{DiskDesk, Shared, lock};
@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const EVERY: Duration = Duration::from_secs(1);
-/// One page, which is what a write past the cache has to be aligned to.
+/// The size and alignment of a direct I/O write.
 const PAGE: usize = 4096;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -22,7 +22,7 @@ enum Which {
     Wal,
 }
 
-/// Starts a thread for each of the two folders; where both are on one volume, that of the WAL rests.
+/// Starts a thread for the data directory and one for `pg_wal`. The WAL thread is idle if both are on the same volume.
 pub(super) fn start(shared: &Arc<Shared>, instance: &Instance) -> std::io::Result<()> {
     for (which, name) in [(Which::Data, "probe-data"), (Which::Wal, "probe-wal")] {
         let shared = shared.clone();
@@ -41,7 +41,7 @@ fn run(shared: &Shared, which: Which, data_dir: &Path) {
     };
     let mut told = String::new();
     if which == Which::Data {
-        // An agent that is started beside a disk that hangs shall know of it, too.
+        // Publish an entry before the first probe, so that a disk that already hangs at startup is reported.
         *lock(&desk.found) = Some(Disk {
             data: true,
             path: data_dir.display().to_string(),
@@ -49,13 +49,13 @@ fn run(shared: &Shared, which: Which, data_dir: &Path) {
         });
     }
     while !shared.stopped() {
-        // Also to find the folder may take for ever.
+        // Start timing first, because even resolving the directory can hang.
         lock(&desk.stopwatch).asks();
         match place(which, data_dir) {
             Some(place) => {
                 let written = write_through(&place.volume.probe_file());
                 note(desk, &place, written, &mut told);
-                // What follows is no question to the disk, and may take longer.
+                // The space check and ballast allocation are not timed, because they may take longer.
                 let found = place.look_around(shared.ballast.load(Ordering::SeqCst));
                 *lock(&desk.found) = Some(found);
             }
@@ -68,14 +68,14 @@ fn run(shared: &Shared, which: Which, data_dir: &Path) {
     }
 }
 
-/// A volume, and what the server has there.
+/// A volume, and whether it holds the server's data, its WAL or both.
 struct Place {
     volume: Volume,
     wal: bool,
     data: bool,
 }
 
-/// `None` where there is no such folder, or the other thread looks after its volume.
+/// Returns the volume to probe, or `None` if the directory is missing or the other thread probes its volume.
 fn place(which: Which, data_dir: &Path) -> Option<Place> {
     let data = Volume::of(data_dir).ok()?;
     let wal = Volume::of(&data_dir.join("pg_wal")).ok();
@@ -93,7 +93,7 @@ fn place(which: Which, data_dir: &Path) -> Option<Place> {
 }
 
 impl Place {
-    /// Looks how much room there is, and sees to the ballast.
+    /// Measures the free space and maintains the ballast file.
     fn look_around(&self, ballast: u64) -> Disk {
         let room = self.volume.room();
         let held = room.as_ref().map_err(|error| error.to_string()).and_then(|room| {
@@ -128,7 +128,7 @@ fn note(desk: &DiskDesk, place: &Place, written: Result<(), Error>, told: &mut S
         tracing::warn!(%folder, error = said, "could not write the disk probe file");
     }
     told.clone_from(&said);
-    // Only these speak of the disk itself; a full volume has answered, and shows in the room that is left.
+    // Only these errors indicate a faulty disk. A full volume has responded, and is reported through its free space.
     let broken = written
         .err()
         .and_then(|error| error.raw_os_error())
@@ -141,7 +141,7 @@ fn note(desk: &DiskDesk, place: &Place, written: Result<(), Error>, told: &mut S
     }
 }
 
-/// Writes one page past the cache, where the file system lets us; on the disk when this returns in any case.
+/// Writes one page synchronously, with direct I/O if the file system supports it.
 fn write_through(path: &Path) -> Result<(), Error> {
     let open = |flags: i32| -> Result<File, Error> {
         let mut options = OpenOptions::new();
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn data_and_wal_on_one_volume_are_looked_after_once() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let data = dir.path().join("data");
         assert!(place(Which::Data, &data).is_none());
         std::fs::create_dir_all(data.join("pg_wal")).expect("made");

@@ -1,12 +1,11 @@
-//! What happened lately, and how often.
+//! Counts incidents within a sliding time window.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// More than so many are not told apart.
 const MOST: usize = 100;
 
-/// The times of one kind of incident.
+/// The times of recent incidents of one kind.
 #[derive(Default)]
 pub(super) struct Incidents {
     window: Duration,
@@ -15,7 +14,6 @@ pub(super) struct Incidents {
 }
 
 impl Incidents {
-    /// Those of the last `window`.
     pub(super) fn within(window: Duration) -> Incidents {
         Incidents {
             window,
@@ -23,7 +21,6 @@ impl Incidents {
         }
     }
 
-    /// One more.
     pub(super) fn happened(&mut self, now: Instant) {
         if self.at.len() >= MOST {
             self.at.pop_front();
@@ -31,7 +28,7 @@ impl Incidents {
         self.at.push_back(now);
     }
 
-    /// There have been `total` of them by now, since the beginning.
+    /// Records as many incidents as are needed to reach the running total `total`.
     pub(super) fn count_up_to(&mut self, total: u64, now: Instant) {
         while self.counted < total {
             self.counted += 1;
@@ -39,7 +36,7 @@ impl Incidents {
         }
     }
 
-    /// How many there were within the window, and how long ago the last of them was.
+    /// Returns the number of incidents in the window, and the age of the latest.
     pub(super) fn lately(&mut self, now: Instant) -> (u32, Option<Duration>) {
         while let Some(oldest) = self.at.front()
             && now.saturating_duration_since(*oldest) > self.window

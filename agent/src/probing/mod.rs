@@ -1,16 +1,15 @@
-//! Probes of a server that runs and of the disks under it: each on a thread of its own, so that one that is stuck holds
-//! up neither the others nor the agent.
+//! Health probes of the running server and its disks. Probes run on separate threads, so that a hung one blocks neither
+//! the others nor the agent.
 //!
-//! | file | does |
-//! |---|---|
-//! | `stopwatch` | how long a probe has been without an answer |
-//! | `server` | a kept session, a fresh one, a commit |
-//! | `disk`, `volume` | a write that goes through to the disk; where it goes, and how much room there is |
-//! | `ballast` | what is kept allocated, to be given up when the disk is full |
-//! | `incidents` | what happened lately: starts that did not last |
+//! * `stopwatch`: how long a probe has gone without a response.
+//! * `server`: probes with a persistent session, a new session and a commit.
+//! * `disk`, `volume`: a synchronous write, and the free space.
+//! * `ballast`: the reserved file that is deleted when a volume is full.
+//! * `incidents`: recent server crashes.
 //!
-//! *Invariant:* [`Probing::vitals`] touches neither disk nor server, and waits for nobody who does.
-//! *Invariant:* nothing is decided here.
+//! Invariants:
+//! * [`Probing::vitals`] never accesses a disk or the server, and never waits for a thread that does.
+//! * This module makes no decisions.
 
 mod ballast;
 mod disk;
@@ -28,10 +27,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use stopwatch::Stopwatch;
 
-/// More WAL than this between two samples was not written by the commit probe alone, bytes.
+/// An upper bound on the WAL that the commit probe alone writes between two samples.
 const PROBE_WAL: u64 = 1_024;
 
-/// The probes of one server. Dropping the last clone ends their threads, each at the end of what it waits for.
+/// The probes of one server. When the last clone is dropped, each thread exits after its current probe.
 #[derive(Clone)]
 pub struct Probing {
     running: Arc<Running>,
@@ -48,7 +47,7 @@ impl Drop for Running {
     }
 }
 
-/// What the threads write and [`Probing::vitals`] reads. No lock is held while anything is waited for.
+/// State that the probe threads write and [`Probing::vitals`] reads. No lock is held while blocking.
 #[derive(Default)]
 struct Shared {
     stop: AtomicBool,
@@ -58,7 +57,7 @@ struct Shared {
     connections: Mutex<Option<Connections>>,
     data: DiskDesk,
     wal: DiskDesk,
-    /// What the ballast on each volume shall be, bytes.
+    /// The configured size of each volume's ballast file, in bytes.
     ballast: AtomicU64,
     crashes: Mutex<Incidents>,
     postmaster: Mutex<Stopwatch>,
@@ -68,19 +67,16 @@ struct Shared {
     wal_end: Mutex<Option<(Position, Instant)>>,
 }
 
-/// One disk probe's.
+/// The state of one disk probe.
 #[derive(Default)]
 struct DiskDesk {
     stopwatch: Mutex<Stopwatch>,
-    /// What was last found; `None` where there is no such volume, or it is the other one.
+    /// The latest result. `None` if the directory is missing or shares the other probe's volume.
     found: Mutex<Option<Disk>>,
 }
 
 impl Probing {
-    /// Starts the threads.
-    ///
-    /// # Errors
-    /// If the operating system gives no thread.
+    /// Starts the probe threads.
     pub fn start(instance: &Instance, ballast_bytes: u64) -> std::io::Result<Probing> {
         let shared = Arc::new(Shared {
             crashes: Mutex::new(Incidents::within(Duration::from_millis(CRASH_WINDOW_MS))),
@@ -99,8 +95,10 @@ impl Probing {
         Ok(probing)
     }
 
-    /// What the probes say now. To be asked several times a second: silence is counted from one call to the next, so that
-    /// time in which this agent stood still is not taken for the server's.
+    /// Returns the current probe results.
+    ///
+    /// Call this several times a second. Silence is accumulated from one call to the next, so that a pause of the agent
+    /// is not attributed to the server.
     #[must_use]
     pub fn vitals(&self) -> Vitals {
         let shared = &self.running.shared;
@@ -133,7 +131,7 @@ impl Probing {
         }
     }
 
-    /// What is to be kept allocated on each volume, bytes.
+    /// Sets the size of each volume's ballast file.
     pub fn set_ballast(&self, bytes: u64) {
         self.running.shared.ballast.store(bytes, Ordering::SeqCst);
     }
@@ -156,7 +154,8 @@ impl Shared {
     }
 }
 
-/// A panic elsewhere leaves these values whole: each is replaced in one step.
+/// Locks `mutex`, ignoring poisoning. A panic cannot leave these values inconsistent, because each is replaced in one
+/// step.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

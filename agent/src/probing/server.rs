@@ -1,4 +1,4 @@
-//! The three probes of the server.
+//! The server probes: a query on a persistent session, a new login and a commit.
 
 use super::stopwatch::Stopwatch;
 use super::{Shared, lock};
@@ -6,7 +6,6 @@ use agent_postgres::{Beat, CommitPulse, Instance, KeptPulse, NO_TIMEOUT};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// How often each question is asked.
 const EVERY: Duration = Duration::from_secs(1);
 /// Only the query on the open session has a timeout. An abandoned login or commit would leave its backend behind.
 const DEADLINE: Duration = Duration::from_secs(1);
@@ -44,7 +43,7 @@ pub(super) fn start(shared: &Arc<Shared>, instance: &Instance) -> std::io::Resul
     })
 }
 
-/// A thread with a runtime of its own: what the others wait for does not reach it.
+/// Spawns a thread with its own runtime, so that the probes cannot block each other.
 fn thread<W>(name: &str, shared: &Arc<Shared>, work: W) -> std::io::Result<()>
 where
     W: AsyncFnOnce(&Shared) + Send + 'static,

@@ -1,12 +1,12 @@
-//! How long a probe has been without an answer.
+//! Measures how long a probe has gone without a response.
 
 use agent_core::vitals::Pulse;
 use std::time::{Duration, Instant};
 
-/// The longest span between two readings that counts. More than that was the agent's own standstill.
+/// The longest interval between two ticks that counts as silence. A longer one means that the agent itself was paused.
 const LONGEST_STEP: Duration = Duration::from_millis(500);
 
-/// Counts from the first question that is not answered; the next answer sets it back.
+/// Accumulates time from the first unanswered probe until the next response.
 #[derive(Default)]
 pub(super) struct Stopwatch {
     asking: bool,
@@ -17,12 +17,12 @@ pub(super) struct Stopwatch {
 }
 
 impl Stopwatch {
-    /// A question is asked.
+    /// Records that a probe has started.
     pub(super) fn asks(&mut self) {
         self.asking = true;
     }
 
-    /// It was answered.
+    /// Records a response, and resets the silence.
     pub(super) fn answered(&mut self) {
         *self = Stopwatch {
             read: self.read,
@@ -30,14 +30,14 @@ impl Stopwatch {
         };
     }
 
-    /// Nobody answered.
+    /// Records that the probe failed or timed out.
     pub(super) fn silent(&mut self, why: String) {
         self.asking = false;
         self.troubled = true;
         self.why = why;
     }
 
-    /// Reads it.
+    /// Adds the time since the last tick, and returns the current state.
     pub(super) fn tick(&mut self, now: Instant) -> Pulse {
         let step = self
             .read
@@ -61,7 +61,7 @@ impl Stopwatch {
 mod tests {
     use super::*;
 
-    /// Reads every 100 ms for as long, and gives the last reading.
+    /// Ticks every 100 ms for `ms`, and returns the last silence.
     fn run(watch: &mut Stopwatch, now: &mut Instant, ms: u64) -> u64 {
         let mut read = 0;
         for _ in 0..ms / 100 {

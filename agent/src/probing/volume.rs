@@ -1,4 +1,4 @@
-//! Where the server's data and WAL lie, and how much room there is.
+//! The volumes that hold the server's data and WAL, and their free space.
 
 use super::ballast;
 use agent_core::units::Size;
@@ -6,17 +6,17 @@ use std::io::{Error, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// A folder of the server's, and the files that the agent keeps on its volume.
+/// A directory of the server, and the agent's files on the same volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Volume {
-    /// The folder itself, symbolic links resolved.
+    /// The directory, with symbolic links resolved.
     pub folder: PathBuf,
     pub device: u64,
-    /// What the files' names begin with, beside the folder or, where that is a mount point, in it.
+    /// The path prefix of the agent's files. They are next to the directory or, if it is a mount point, inside it.
     stem: PathBuf,
 }
 
-/// Room on a volume, bytes.
+/// The free and total space of a volume, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Room {
     pub free: u64,
@@ -24,7 +24,6 @@ pub(super) struct Room {
 }
 
 impl Volume {
-    /// The volume of `folder`.
     pub(super) fn of(folder: &Path) -> Result<Volume, Error> {
         let folder = folder.canonicalize()?;
         let device = std::fs::metadata(&folder)?.dev();
@@ -33,18 +32,17 @@ impl Volume {
             .filter(|parent| std::fs::metadata(parent).is_ok_and(|parent| parent.dev() == device));
         let stem = match (beside, folder.file_name()) {
             (Some(parent), Some(name)) => parent.join(name),
-            // By this prefix a base backup leaves them out.
+            // A base backup excludes files with this prefix.
             _ => folder.join("pgsql_tmp"),
         };
         Ok(Volume { folder, device, stem })
     }
 
-    /// The file that is written to see whether the disk takes writes.
+    /// Returns the path of the file that the disk probe writes.
     pub(super) fn probe_file(&self) -> PathBuf {
         self.file(".pgctl-probe")
     }
 
-    /// The file that is given up when the volume is full.
     pub(super) fn ballast_file(&self) -> PathBuf {
         self.file(".pgctl-ballast")
     }
@@ -55,7 +53,7 @@ impl Volume {
         PathBuf::from(name)
     }
 
-    /// How much of it is free for whoever is not root.
+    /// Returns the total space, and the space available to unprivileged users.
     pub(super) fn room(&self) -> Result<Room, Error> {
         let found = nix::sys::statvfs::statvfs(&self.folder)?;
         let unit = found.fragment_size();
@@ -65,7 +63,7 @@ impl Volume {
         })
     }
 
-    /// Makes, keeps or gives up the ballast. Gives its size then, bytes.
+    /// Creates, keeps or deletes the ballast file. Returns its resulting size in bytes.
     pub(super) fn trim_ballast(&self, setting: u64, room: Room) -> Result<u64, Error> {
         let path = self.ballast_file();
         let held = match std::fs::metadata(&path) {

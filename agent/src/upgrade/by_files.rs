@@ -1,5 +1,7 @@
-//! The first copy of a database whose rows would take too long: the files are copied, brought to the exact point at which replication
-//! begins, and converted by `pg_upgrade`, all beside the primary that goes on serving.
+//! The initial copy for a database whose rows would take too long to copy.
+//!
+//! The files are copied, recovered to the exact LSN at which replication starts, and converted by `pg_upgrade`. The
+//! primary keeps serving clients meanwhile.
 
 use super::executor::{Job, LOST_ITS_SLOT};
 use super::link::{self, Begins, Link};
@@ -11,7 +13,7 @@ use agent_core::pg::Lsn;
 use agent_postgres::{PgError, Progress, Successor};
 
 impl Job<'_> {
-    /// The new cluster's agent on this node has the data, or gets them now.
+    /// Ensures that the new cluster's agent on this node has the converted data directory.
     pub(super) async fn bring_a_copy(&self) -> Result<(), StepError> {
         let successor = self.successor().await?;
         loop {
@@ -24,7 +26,7 @@ impl Job<'_> {
                 Progress::Nothing | Progress::Empty => {
                     let new = new_cluster(self.room, self.state, self.upgrade).await?;
                     if !new.system_id.is_empty() {
-                        // An earlier primary has brought it a copy.
+                        // An earlier primary has already provided a copy.
                         return Err(StepError::fatal(LOST_ITS_SLOT));
                     }
                     tokio::select! {
@@ -66,12 +68,14 @@ impl Job<'_> {
         self.server.convert_copy(successor).await.map_err(classify)
     }
 
-    /// From here on the schema is guarded, and every change of a row is kept for the new cluster. What was committed before is in the copy.
+    /// Freezes the schema and creates the slots that retain every later row change for the new cluster. Returns the LSN
+    /// up to which the copy must be recovered.
     async fn begin_replication(&self, old: &Primary, databases: &[Database]) -> Result<Lsn, String> {
         let mut end = Lsn(0);
         for database in databases {
             let session = old.open(&database.name).await?;
-            // The copy has no system id of its own yet, and no rows are copied, whose slots would bear it.
+            // The copy has no system identifier of its own yet. None is needed, because there are no table
+            // synchronization slots to name after it.
             schema::prepare(&session, "0", self.upgrade.to, self.state.level).await?;
             link::publish(&session).await?;
             link::drop_slot(&session, database).await?;
@@ -80,7 +84,7 @@ impl Job<'_> {
         for database in databases {
             let session = old.open(&database.name).await?;
             link::begin_at(&session, database, end).await?;
-            // Something has to follow, or the copy would wait for it.
+            // Write WAL beyond the target, or the copy's recovery would wait for it.
             link::text(
                 &session,
                 "write WAL after the file copy",
@@ -111,14 +115,14 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// An order to abort is not kept waiting by a copy.
+    /// Completes when the upgrade is aborted or replaced, so that a copy does not delay an abort.
     pub(super) async fn is_given_up(&self) {
         let mut states = self.room.consensus.watch();
         let ends = states.wait_for(|state| {
             let now = state.upgrade.as_ref();
             now.is_none_or(|now| now.id != self.upgrade.id || now.order == Some(UpgradeOrder::Abort))
         });
-        // Without a state nobody can order anything.
+        // An error means that Raft has stopped, which also ends the wait.
         let _ = ends.await;
     }
 }

@@ -8,22 +8,22 @@ use proto::upgrade::Check;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// One applies, and two copy tables.
+/// One apply worker and two table synchronization workers.
 const WORKERS_PER_DATABASE: u64 = 3;
-/// Leaves room for databases that are created during the upgrade.
+/// Leaves headroom for databases that are created during the upgrade.
 const MIN_DATABASES: u64 = 12;
 /// A cautious rate for copying rows into indexed tables.
 const COPY_BYTES_PER_SECOND: u64 = 20 << 20;
 const SAMPLE: Duration = Duration::from_millis(500);
 
-/// What the plan has measured.
+/// The size of the old cluster, as measured by the plan.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Scale {
     pub databases: u64,
     pub bytes: u64,
-    /// The tables of the database that has the most.
+    /// The largest number of tables in any database.
     pub tables: u64,
-    /// The same of all relations, including indexes and TOAST tables.
+    /// The largest number of relations in any database, including indexes and TOAST tables.
     pub relations: u64,
 }
 
@@ -46,7 +46,7 @@ impl Parameters {
         value.ok_or_else(|| format!("could not read parameter \"{name}\""))
     }
 
-    /// The least values on the new servers. None is lower than on the old one.
+    /// Returns the minimum parameter values for the new servers. None is lower than on the old server.
     pub fn for_new_servers(&self, scale: Scale, to: u32) -> Result<BTreeMap<String, u64>, String> {
         let mut least = default_parameters(scale.databases, to);
         // The schema is loaded in one transaction, which locks each relation, and its types and constraints.
@@ -59,7 +59,7 @@ impl Parameters {
     }
 }
 
-/// The least values that depend only on the number of databases.
+/// Returns the minimum parameter values that depend only on the number of databases.
 pub(super) fn default_parameters(databases: u64, to: u32) -> BTreeMap<String, u64> {
     let workers = databases.max(MIN_DATABASES) * WORKERS_PER_DATABASE;
     let origins = (to >= 18).then_some(("max_active_replication_origins", workers + 16));
@@ -73,7 +73,7 @@ pub(super) fn default_parameters(databases: u64, to: u32) -> BTreeMap<String, u6
     all.map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// The checks of the methods that run both clusters at once.
+/// Runs the capacity checks for the methods that run both clusters concurrently.
 pub(super) async fn checks(
     session: &dyn SqlSession,
     parameters: &Parameters,
@@ -178,7 +178,7 @@ fn available_memory() -> Option<u64> {
     Some(line.trim_end_matches("kB").trim().parse::<u64>().ok()? << 10)
 }
 
-/// Bytes per second.
+/// Measures the current WAL rate, in bytes per second.
 async fn wal_rate(session: &dyn SqlSession) -> Result<u64, String> {
     let position = async || {
         let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN coalesce(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) \

@@ -5,13 +5,13 @@ use super::wal_marker;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Where {
-    /// Once.
+    /// Runs once for the cluster.
     Cluster,
-    /// In each database that is carried over.
+    /// Runs in each database that is migrated.
     Database,
 }
 
-/// One question: each row of its answer stands in the way.
+/// A check that consists of one query. Each returned row is a finding.
 pub(super) struct Check {
     pub id: &'static str,
     pub title: &'static str,
@@ -21,7 +21,8 @@ pub(super) struct Check {
     pub next: &'static str,
 }
 
-/// Those that matter where nothing is replicated. The rest is asked of `pg_upgrade --check` once there is a directory for it.
+/// The checks that also apply to the `pg_upgrade` method. `pg_upgrade --check` covers the rest once the new data
+/// directory exists.
 const FOR_PG_UPGRADE: [&str; 6] = [
     "subscriptions",
     "prepared-transactions",
@@ -261,7 +262,7 @@ pub(super) const CHECKS: &[Check] = &[
         title: "user data in extension tables can be copied",
         place: Where::Database,
         verdict: Verdict::Warn,
-        // As many as `extension_rows` carries, by the server's own estimate.
+        // The limit is that of `extension_rows`, compared with the server's row estimate.
         sql: "SELECT c.oid::regclass || ' of ' || extname || ', ' || c.reltuples::bigint || ' rows' \
               FROM pg_extension, unnest(extconfig) AS id JOIN pg_class c ON c.oid = id WHERE c.relkind = 'r' AND c.reltuples > 10000",
         next: "These rows will be missing on the new cluster. Delete old rows, or copy them manually after the cutover (pg_dump --data-only --table).",

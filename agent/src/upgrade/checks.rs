@@ -1,4 +1,4 @@
-//! What stands in the way of an upgrade, asked of a server that goes on serving. Nothing is changed.
+//! The read-only checks of `pgctl upgrade plan`, which find blockers while the server keeps serving.
 
 use super::capacity::{self, Parameters, Scale};
 use super::check_queries::{CHECKS, Check, Where, applies};
@@ -11,7 +11,7 @@ use agent_postgres::Instance;
 use proto::upgrade::{Check as Found, PlanReply};
 use std::path::Path;
 
-/// How many lines of one check are told.
+/// The maximum number of findings reported for one check.
 const LINES: usize = 20;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub(super) enum Verdict {
     Block,
 }
 
-/// Fills in everything that the server decides.
+/// Runs the checks against the local server, and computes the new cluster's parameters.
 pub(super) async fn plan(
     server: &Instance,
     state: &ClusterState,
@@ -100,7 +100,7 @@ pub(super) async fn plan(
     }
     for (check, lines) in checks {
         let verdict = match copies_files && check.id == "subscriptions" {
-            // They would come along, and read beside those of the old cluster.
+            // A file copy would include the subscriptions, which would then run in both clusters.
             true => Verdict::Block,
             false => check.verdict,
         };
@@ -187,7 +187,7 @@ async fn versions(server: &Instance, to: u32, bin_dir: Option<&str>) -> Found {
     )
 }
 
-/// Whether the new version has the extensions that are in use.
+/// Checks that the new version has the extensions that are in use.
 async fn extensions(
     server: &Instance,
     programs: &Path,

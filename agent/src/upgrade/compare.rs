@@ -1,8 +1,8 @@
-//! Compares a table on both sides while clients write to it.
+//! Compares tables between the two clusters while clients write to them.
 //!
-//! Rows are sorted into buckets by their keys, and each bucket has a count and a sum of hashes. If two scans differ, a short
-//! lock gives both servers snapshots of the same moment, and the result is exact. If the lock is not available, each bucket has
-//! to be seen equal once.
+//! Rows are assigned to buckets by key, and each bucket has a row count and a sum of hashes. If two scans differ, a
+//! short lock gives both servers equivalent snapshots, and the result is exact. If the lock is not available, each
+//! bucket must be seen equal at least once.
 
 use super::Upgrades;
 use super::primary::{Primary, asked};
@@ -19,28 +19,28 @@ const ROUNDS: usize = 10;
 /// The most tables in one reply, and the time after which it is sent.
 const BATCH: u32 = 1000;
 const BATCH_TIME: Duration = Duration::from_secs(3);
-/// How long replication gets between two looks.
+/// The pause between two rounds, which lets replication catch up.
 const BETWEEN: Duration = Duration::from_millis(300);
-/// How far behind the side that follows may be.
+/// How long the subscriber may take to catch up.
 const IN_STEP_WITHIN: Duration = Duration::from_secs(60);
 /// The longest that writers wait for the lock, and then for replication.
 const LOCK_WITHIN: Duration = Duration::from_millis(200);
-/// Values are compared as text, and must be written alike by both versions.
+/// Values are compared as text, so both versions must format them identically.
 const ALIKE: &str = "SET datestyle = 'ISO, YMD'; SET intervalstyle = 'postgres'; SET timezone = 'UTC'; \
     SET extra_float_digits = 3; SET bytea_output = 'hex'; SET search_path = pg_catalog";
 /// The whole row. A bare `t` would mean the column of that name, if the table has one.
 const ROW: &str = "ROW(t.*)::text";
 
-/// What came of one table.
+/// The result of comparing one table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Compared {
-    /// On the side that serves.
+    /// The number of rows on the cluster that serves clients.
     rows: u64,
-    /// Buckets of 256 that were never seen equal.
+    /// How many of the 256 buckets were never seen equal.
     differing: usize,
 }
 
-/// A bucket's rows and the sum of their hashes.
+/// The row count and sum of hashes of each bucket.
 type Buckets = BTreeMap<String, (String, String)>;
 
 /// Compares the table that comes after `after_table` of `after_database`; `None` after the last.
@@ -57,7 +57,7 @@ pub(super) async fn next(
     }
     let old = Primary::old(&state, upgrade)?;
     let new = Primary::new(room, &state, upgrade).await?;
-    // From the side that serves to the one that follows.
+    // `from` is the cluster that serves clients, and `to` its subscriber.
     let (from, to) = match upgrade.new_side().refused {
         Some(_) => (&old, &new),
         None => (&new, &old),
@@ -116,7 +116,7 @@ async fn compare_all(
     Ok(all)
 }
 
-/// The next replicated tables, as SQL writes them.
+/// Returns the next replicated tables, as quoted SQL names.
 async fn tables_after(
     from: &Primary,
     database: &Database,
@@ -214,7 +214,8 @@ async fn table(
     })
 }
 
-/// By the primary key where there is one, so that a row that changes stays in its bucket.
+/// Builds the query that computes the buckets. It uses the primary key if there is one, so that an updated row stays in
+/// its bucket.
 async fn question(session: &Session, table: &str) -> Result<String, String> {
     let literal = agent_postgres::sql_literal(table);
     let key = format!(

@@ -49,7 +49,7 @@ pub(super) struct Promotion {
     lossy: bool,
 }
 
-/// The coordinator's words for it, in every release. Other words only make the check stricter.
+/// The text that every release's coordinator records for a clean shutdown. A mismatch only makes the check stricter.
 const CLEAN_SHUTDOWN: &str = "was shut down cleanly";
 
 impl From<&EpochRecord> for Promotion {
@@ -91,7 +91,7 @@ impl Baseline {
         })
     }
 
-    /// What can be assumed of an upgrade that an earlier release started.
+    /// Returns the baseline to assume for an upgrade that an earlier release started.
     fn assumed(subscriber: &Primary) -> Option<Baseline> {
         let promotions = &subscriber.promotions;
         let at_start = promotions.iter().rfind(|it| it.at < subscriber.upgrade_started);
@@ -226,7 +226,7 @@ impl Link<'_> {
         if keeps_up().await.is_ok() {
             return record_baseline(&to, Commits::Synchronous).await.map(|()| true);
         }
-        // A publisher that is down says nothing about the subscriber's speed.
+        // Fail if the publisher is down, because that is no evidence of a slow subscriber.
         text(&from, DOING, "SELECT 1").await?;
         make_asynchronous(&to).await.map(|()| false)
     }

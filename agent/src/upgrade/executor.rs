@@ -15,10 +15,12 @@ use agent_core::redact;
 use agent_ports::{ProposeError, SchemaServer, SqlRole};
 use agent_postgres::{Instance, role_for_upgrades};
 
-/// Rows could be copied anew, but that is what this way was chosen to avoid.
+/// The error for a lost slot after a file copy. The rows could be copied again, but that is what this method was chosen
+/// to avoid.
 pub(super) const LOST_ITS_SLOT: &str = "the old cluster changed its primary, and later writes are missing on the new cluster; \
     run `pgctl upgrade abort` and start again";
 
+/// The context of one step: the local node, and the state that the step is based on.
 pub(super) struct Job<'a> {
     pub room: &'a Upgrades,
     pub server: &'a Instance,
@@ -28,7 +30,8 @@ pub(super) struct Job<'a> {
 }
 
 impl Job<'_> {
-    /// Tells people; what they know already is not written again.
+    /// Records the upgrade's status message for operators, unless it is unchanged. `order_dropped` also discards the
+    /// pending request.
     pub(super) async fn note(&self, text: &str, order_dropped: bool, pause_ms: Option<u64>) {
         let text = redact::status_message(text);
         let known = self.upgrade.note.as_deref().unwrap_or_default();
@@ -166,7 +169,7 @@ impl Job<'_> {
         Ok(self.reach(UpgradePhase::Following).await?)
     }
 
-    /// Every table is there. Nothing is to be done, unless the old cluster has lost what the new one needs.
+    /// Monitors replication after the initial copy. Returns to copying if the new cluster has missed changes.
     pub(super) async fn follow(&self) -> Result<(), StepError> {
         let (old, new) = (self.old()?, self.new_side().await?);
         let databases = self.databases(&old).await?;
@@ -191,7 +194,7 @@ impl Job<'_> {
                 return Ok(self.reach(UpgradePhase::Copying).await?);
             }
         }
-        // Of a cutover that was undone, or a rollback whose end nobody saw, something may be left.
+        // Repair what a reverted cutover or an interrupted rollback may have left.
         turnover::reverse(&old, &new, &databases).await?;
         let seen = adapt_commits(&old, &new, &databases).await?;
         self.report_health((&old, &new), seen, false).await
@@ -210,7 +213,7 @@ impl Job<'_> {
         paused.map_err(|error| error.to_string())
     }
 
-    /// An operator has stopped it for a while, or a disk that is nearly full. The old cluster keeps the WAL of that time.
+    /// Keeps the subscriptions disabled while the upgrade is paused. The old cluster retains the WAL meanwhile.
     pub(super) async fn hold(&self) -> Result<(), String> {
         let (old, new) = (self.old()?, self.new_side().await?);
         for database in &self.databases(&old).await? {

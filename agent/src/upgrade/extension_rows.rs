@@ -1,9 +1,11 @@
-//! Rows in extensions' own tables, such as the jobs of `pg_cron` and the partitions that `pg_partman` looks after.
+//! Copies user data in the tables of extensions, such as `pg_cron` jobs and the `pg_partman` configuration.
 //!
-//! An extension says which of its tables people fill (`pg_extension_config_dump`). They cannot be published with the others, for the
-//! extension would act on them on both sides. So they are written anew whenever clients change sides, as `pg_dump` would carry them.
+//! An extension declares these tables with `pg_extension_config_dump`. They cannot be replicated continuously, because
+//! the extension would act on them in both clusters. So they are rewritten at each cutover and rollback, with the rows
+//! that `pg_dump` would copy.
 //!
-//! *Invariant:* a side that was never given an extension's rows does not give them: the other one's may be all that there are.
+//! Invariant: a cluster that never received an extension's rows is never their source, because the other cluster may
+//! have the only copy.
 
 use super::link::text;
 use super::primary::asked;
@@ -12,39 +14,38 @@ use agent_postgres::{Session, quote_name, sql_literal};
 use std::collections::BTreeMap;
 
 const DOING: &str = "read extension tables";
-/// Clients wait meanwhile.
+/// The row limit per table. It is low because clients are paused during the copy.
 const MOST: u32 = 10_000;
 
 struct Table {
     name: String,
-    /// Which rows are people's, as a `WHERE`; empty for all.
+    /// A `WHERE` clause that selects the user's rows. Empty for all rows.
     condition: String,
-    /// Those that the table has on both sides.
+    /// The columns that exist in both clusters.
     columns: String,
 }
 
-/// What is carried over of one extension.
+/// The tables of one extension that are copied.
 #[derive(Default)]
 struct Carried {
-    /// In the order in which they were made.
+    /// In creation order.
     tables: Vec<Table>,
     /// A table of the application has a foreign key to one of them.
     is_referenced: bool,
-    /// The statements that gave the other side what it has by now. Most often there is nothing new when clients wait.
+    /// The statements that were last applied to the target. Usually nothing has changed by the time clients are paused.
     done: String,
 }
 
-/// What a database has of them.
+/// The extension tables of one database.
 #[derive(Default)]
 pub(super) struct ExtensionRows {
-    /// By the extension's name.
     carried: BTreeMap<String, Carried>,
-    /// What stays where it is, each with the reason.
+    /// The tables and extensions that are not copied, each with the reason.
     pub left: Vec<String>,
 }
 
 impl ExtensionRows {
-    /// Looks for them, and carries them over once: what is refused now would be refused while clients wait.
+    /// Finds the tables and copies them once, so that any rejection happens before clients are paused.
     pub async fn prepare(from: &Session, to: &Session) -> Result<ExtensionRows, String> {
         let mut found = ExtensionRows::default();
         for row in asked(from, &tables()).await? {
@@ -87,7 +88,7 @@ impl ExtensionRows {
         }
         for (extension, why) in refused {
             found.carried.remove(&extension);
-            // After that it tells the whole row.
+            // Drop the error's detail, which quotes the whole row.
             let why = why.split(';').next().unwrap_or_default();
             found.left.push(format!(
                 "{extension} (the other version rejected the rows: {why})"
@@ -96,7 +97,7 @@ impl ExtensionRows {
         Ok(found)
     }
 
-    /// Has the other side have just these rows.
+    /// Makes the target's rows equal to the source's.
     pub async fn carry(&self, from: &Session, to: &Session) -> Result<(), String> {
         for carried in self.carried.values() {
             let now = carried.statements(from).await?;
@@ -109,7 +110,7 @@ impl ExtensionRows {
 }
 
 impl Carried {
-    /// What makes the rows of the other side these. Several statements without a word about transactions are one.
+    /// Builds the SQL that replaces the target's rows. Sent as one string, the statements run in a single transaction.
     async fn statements(&self, from: &Session) -> Result<String, String> {
         let mut sql = vec!["SET CONSTRAINTS ALL DEFERRED".to_owned()];
         if self.is_referenced {
@@ -137,7 +138,7 @@ impl Carried {
     }
 }
 
-/// From now on that side has the extension's rows to give.
+/// Records that a cluster has received the rows of `extension`, and may be their source from now on.
 async fn note_given(extension: &str, side: &Session) -> Result<(), String> {
     let given = text(side, DOING, &format!("SELECT {GIVEN}"))
         .await?
@@ -150,10 +151,11 @@ async fn note_given(extension: &str, side: &Session) -> Result<(), String> {
     asked(side, &note).await.map(drop)
 }
 
-/// The extensions whose rows this side was given, one on each line.
+/// An SQL expression for the extensions whose rows this cluster has received, one per line.
 const GIVEN: &str = "coalesce(obj_description(to_regnamespace('pgctl_upgrade'), 'pg_namespace'), '')";
 
-/// The old side has had its rows from the beginning, and the table that names the other one.
+/// Returns the query for the tables to copy. The old cluster, recognized by its `other_side` table, has always had all
+/// rows.
 fn tables() -> String {
     format!(
         "SELECT e.extname, format('%I.%I', n.nspname, c.relname), coalesce(kept.condition, '') \

@@ -12,7 +12,8 @@ use std::time::Duration;
 const RECORD_WITHIN: Duration = Duration::from_secs(30);
 
 impl Job<'_> {
-    /// Whether the upgrade may be finished. Otherwise the request was dropped with a reason, or replaced by another one.
+    /// Returns whether the upgrade may finish. If not, the request was dropped with a reason, or replaced by another
+    /// one.
     pub(super) async fn back_up_before_finish(&self) -> bool {
         if !self.upgrade.options.backs_up || self.upgrade.accepts(NO_BACKUP) {
             return true;
@@ -36,7 +37,8 @@ impl Job<'_> {
         false
     }
 
-    /// Only after rollback is closed, because the old backups can expire from then on.
+    /// Hands the old version's backups over to the new cluster's retention. They can expire from then on, so rollback
+    /// must already be impossible.
     pub(super) async fn record_succession(&self) -> Result<(), String> {
         let repositories = self.room.file.config.repositories.clone();
         let Some(system_id) = self.state.system_id.filter(|_| !repositories.is_empty()) else {

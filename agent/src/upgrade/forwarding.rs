@@ -23,7 +23,7 @@ use tokio::sync::watch;
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 const CONNECT: Duration = Duration::from_secs(2);
 
-/// What a node's agent listens on.
+/// The addresses on which this node listens.
 struct Ports<'a> {
     postgres: Option<SocketAddr>,
     http: SocketAddr,
@@ -32,7 +32,7 @@ struct Ports<'a> {
 }
 
 impl Ports<'_> {
-    /// From the ports that are lower than this agent's by `offsets`, to those that are higher by `up`.
+    /// Builds redirects from each port minus each of `offsets`, to that port plus `up`.
     fn redirects(&self, offsets: &[u16], up: u16) -> Vec<Redirect> {
         let redirect = |own: SocketAddr, down: u16| {
             Some(Redirect {
@@ -45,7 +45,7 @@ impl Ports<'_> {
             .collect()
     }
 
-    /// To this cluster, from the ports of those that it has replaced.
+    /// Returns the redirects to this cluster from the ports of the clusters that it replaced.
     fn inherited(&self, state: &ClusterState) -> Vec<Redirect> {
         let is_wanted = state.predecessor.as_ref().is_some_and(|it| it.forwards_ports);
         match is_wanted && state.clients.refused.is_none() {
@@ -54,7 +54,7 @@ impl Ports<'_> {
         }
     }
 
-    /// To the new cluster of an upgrade, while that has the clients.
+    /// Returns the redirects to the new cluster of an upgrade, while that cluster serves clients.
     fn handed_over(&self, upgrade: &Upgrade) -> Vec<Redirect> {
         match upgrade.forwards_ports && upgrade.new_side().refused.is_none() {
             true => self.redirects(&[&[0], self.offsets].concat(), upgrade.port_offset),
@@ -71,7 +71,7 @@ impl Ports<'_> {
     }
 }
 
-/// A table in the kernel, and what it is known to contain.
+/// An nf_tables table, and the redirects that it is known to contain.
 struct Table {
     state_dir: PathBuf,
     installed: Option<Vec<Redirect>>,
@@ -118,7 +118,7 @@ pub async fn forward_ports(
         offsets: &config.cluster.forward_port_offsets,
     };
     let mut own = Table::of(config.node.state_dir.clone());
-    // It is named after the new agent, which takes it over.
+    // This table is named after the new agent's state directory, because that agent takes it over.
     let mut successors: Option<Table> = None;
     let mut states = consensus.watch();
     loop {
@@ -211,7 +211,8 @@ impl Job<'_> {
         Ok(found)
     }
 
-    /// Such a consumer would resume at its LSN of the old cluster, and silently skip changes.
+    /// Finds the `pgoutput` consumers. Through a forwarded port, they would resume at an LSN of the old cluster and
+    /// silently skip changes.
     async fn consumers_with_positions(&self) -> Result<Vec<Difference>, String> {
         let sql = format!(
             "SELECT slot_name FROM pg_replication_slots WHERE plugin = 'pgoutput' AND NOT temporary \

@@ -12,18 +12,19 @@ use std::time::Instant;
 const LOG_TAIL: &str = "SELECT encode(pg_read_binary_file(file, greatest((pg_stat_file(file)).size - 32768, 0), 32768), 'escape') \
     FROM pg_current_logfile('stderr') file WHERE file IS NOT NULL";
 
-/// What the step has just seen of replication.
+/// The state of replication that the current step has observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Replication {
     Advances,
-    /// It may be slow or failing.
+    /// Replication may be slow or failing.
     Lags,
     /// Tables are being copied, and workers have failed at some time.
     CopyHadErrors,
 }
 
 impl Job<'_> {
-    /// Records the health, and fails while replication does. `is_reverse`: the old cluster subscribes.
+    /// Records the upgrade's health, and returns an error while replication is failing. `is_reverse` means that the old
+    /// cluster is the subscriber.
     pub(super) async fn report_health(
         &self,
         (from, to): (&Primary, &Primary),
@@ -101,13 +102,16 @@ async fn lag(publisher: &Session) -> Result<Option<u64>, String> {
         .flatten()
         .flatten()
         .next();
-    // Every change is a Raft entry, so small ones are dropped.
+    // Round down to whole MiB, because every change of the value is a Raft entry.
     Ok(bytes
         .and_then(|it| it.parse::<u64>().ok())
         .map(|bytes| bytes >> 20 << 20))
 }
 
-/// A failing worker exits and is started again, so it is absent or young. A worker that is merely slow is old.
+/// Returns the error that stops replication, if any.
+///
+/// A failing worker exits and is restarted, so it is absent or has just started. A worker that is merely slow has been
+/// running for longer.
 async fn failure(subscriber: &Session, seen: Replication) -> Result<Option<StepError>, String> {
     let (copying, worker) = match seen {
         Replication::CopyHadErrors => (
@@ -141,7 +145,7 @@ async fn failure(subscriber: &Session, seen: Replication) -> Result<Option<StepE
         Some((None, error)) => Some(StepError::retry(format!(
             "replication fails in database \"{database}\": {error}"
         ))),
-        // The counters include errors that are long over.
+        // The counters also include old errors that have been resolved.
         None if seen == Replication::CopyHadErrors => None,
         None => Some(StepError::retry(format!(
             "replication fails in database \"{database}\"; see the server log of the subscribing cluster's primary"
@@ -172,7 +176,7 @@ fn last_error(log: &str) -> Option<(Option<String>, String)> {
             None => has_exited && finished.is_empty(),
         };
         if is_current {
-            // A value of the row can follow.
+            // Cut the message before any quoted value, which may be row data.
             let message = message.split(": \"").next().unwrap_or(message);
             return Some((table, message.trim().to_owned()));
         }

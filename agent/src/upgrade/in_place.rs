@@ -1,6 +1,8 @@
-//! An upgrade by `pg_upgrade`: on the primary until it stops, and then on the same node, whose files the new version takes.
+//! The `pg_upgrade` method. It runs on the primary's node, before and after the server stops, and converts that node's
+//! data directory.
 //!
-//! The new cluster's agents run from the beginning, without a database. It is brought to this node's one when it is whole.
+//! The new cluster's agents run from the start, without a data directory. The one on this node receives the converted
+//! directory once it is complete.
 
 use super::executor::Job;
 use super::gate::Difference;
@@ -13,9 +15,9 @@ use agent_ports::wall_time::stamp;
 use agent_postgres::{Progress, Successor};
 use std::time::Duration;
 
-/// In the new agent's directory: nothing is left to be done on the new server.
+/// A marker in the new agent's state directory: the work after the conversion is complete.
 const DONE: &str = "pg_upgrade.done";
-/// The standbys that commits wait for.
+/// Selects the streaming synchronous standbys.
 const IN_SYNC: &str = "SELECT pid::text FROM pg_stat_replication WHERE state = 'streaming' AND sync_state IN ('sync', 'quorum')";
 
 impl super::Upgrades {
@@ -41,7 +43,7 @@ fn has_checkpoint_of(standby: &PgObservation, primary: &ControlFile) -> bool {
 impl Job<'_> {
     pub(super) async fn successor(&self) -> Result<Successor, String> {
         let places = self.room.file.places(self.upgrade.to);
-        // Until then, the files of an aborted upgrade may still be being removed.
+        // Until this upgrade owns the directory, the files of an aborted one may still be being removed.
         let claimed = async {
             while places.owner().as_ref() != Some(&self.upgrade.id.0) {
                 tokio::time::sleep(REPORT_POLL).await;
@@ -55,16 +57,17 @@ impl Job<'_> {
             programs: programs_of(self.upgrade.bin_dir.as_deref(), self.upgrade.to).await?,
             data_dir: places.data_dir.ok_or("this node has no PostgreSQL server")?,
             state_dir: places.state_dir,
-            // A copy is only there to be converted: its files need not be copied once more.
+            // A file copy exists only to be converted, so `pg_upgrade` can link its files.
             transfer: self.upgrade.transfer.unwrap_or(Transfer::Link),
         })
     }
 
-    /// Clients notice nothing of it.
+    /// Initializes the new data directory and runs `pg_upgrade --check`. Clients are unaffected.
     pub(super) async fn prepare(&self) -> Result<(), StepError> {
         let successor = self.successor().await?;
         let begun = self.server.begin_successor(&successor).await;
-        // Both take seconds, and what they reject needs a change of the database or the host.
+        // Both steps take seconds, and their errors require a change to the database or the host, so retrying is
+        // pointless.
         begun.map_err(StepError::needs_operator)?;
         self.check(&successor).await.map_err(StepError::needs_operator)?;
         Ok(self.reach(UpgradePhase::Ready).await?)
@@ -101,7 +104,7 @@ impl Job<'_> {
             let own = own.ok_or("this node is not a member of the new cluster")?;
             self.confirm_inheritance(&own.peer).await?;
             self.check(&successor).await?;
-            // What is written now need not be written while clients wait.
+            // A checkpoint now shortens the shutdown, during which clients wait.
             let session = self.own_session().await?;
             if successor.transfer == Transfer::Swap {
                 let standbys = session.rows(IN_SYNC).await.map_err(|error| error.message)?;
@@ -170,7 +173,7 @@ impl Job<'_> {
         tokio::time::timeout(REPORTS_WITHIN, replicated).await.is_ok()
     }
 
-    /// Nobody can write anywhere until this has ended, or is undone.
+    /// Runs `pg_upgrade`, and reverts to the old version if it fails. Writes are unavailable until then.
     pub(super) async fn convert(&self) -> Result<(), String> {
         let successor = self.successor().await?;
         let done = match successor.progress() {
@@ -201,7 +204,8 @@ impl Job<'_> {
         self.reach(UpgradePhase::Building).await
     }
 
-    /// Gives the new database to its agent, and does what is left when it serves. True when nothing is.
+    /// Hands the converted data directory to the new agent, and finishes the conversion once the new server accepts
+    /// writes. Returns true when all of that is done.
     pub(super) async fn bring(&self) -> Result<bool, String> {
         let successor = self.successor().await?;
         match successor.progress() {

@@ -1,4 +1,5 @@
-//! Sends the old cluster's replicated state to the new cluster, and takes the new cluster's changes back for a rollback.
+//! Sends the old cluster's replicated state to the new cluster, and copies the new cluster's changes back for a
+//! rollback.
 
 use super::Upgrades;
 use super::executor::Job;
@@ -15,7 +16,8 @@ const WITHIN: Duration = Duration::from_secs(8);
 const RETRY: Duration = Duration::from_millis(500);
 
 impl Upgrades {
-    /// Every agent sends changes to the new agent on its node, so that they arrive in every phase, and without a primary.
+    /// Sends state changes to the new agent on this node. Every agent does this, so that they arrive in every phase,
+    /// even without a primary.
     pub async fn pass_state_on(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let mut states = self.consensus.watch();
         let mut sent = None;
@@ -50,7 +52,7 @@ impl Upgrades {
         }
     }
 
-    /// Returns the new cluster's state as it has inherited it, and as it is now.
+    /// Sends `state` to `agent`. Returns the new cluster's state as inherited, and as it is now.
     async fn send_state(
         &self,
         agent: &str,
@@ -81,7 +83,7 @@ impl Job<'_> {
         }
     }
 
-    /// Takes over what operators have changed directly on the new cluster.
+    /// Adopts the changes that operators have made directly on the new cluster.
     pub(super) async fn adopt_changes(&self, new: &Primary) -> Result<(), String> {
         match self.confirm_inheritance(&new.agent).await? {
             Some((inherited, current)) if inherited != current => {

@@ -51,7 +51,7 @@ mod tests {
         for (second, message, failures, expected) in [
             (0, "a", 1, false),
             (30, "a", 6, false),
-            // It was fixed, and is still in the log.
+            // The error was fixed, but is still in the log.
             (90, "a", 6, false),
             (100, "b", 7, false),
             (900, "b", 8, true),

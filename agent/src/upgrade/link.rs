@@ -1,4 +1,5 @@
-//! Logical replication from one side to the other, in either direction: one publication, slot and subscription for each database.
+//! Logical replication between the two clusters, in either direction. Each database has one publication, slot and
+//! subscription.
 
 use super::continuity::{self, Commits};
 use super::node_file::KEEPS_SLOTS;
@@ -9,10 +10,10 @@ use agent_postgres::{Session, UPGRADE_SLOTS, sql_literal};
 use std::time::Duration;
 
 const WITHIN: Duration = Duration::from_secs(30);
-/// Of the publication and of the subscription.
+/// The name of both the publication and the subscription.
 pub(super) const NAME: &str = "pgctl_upgrade";
 
-/// Where replication goes in one database.
+/// The publisher and the subscriber of one database.
 pub(super) struct Link<'a> {
     pub from: &'a Primary,
     pub to: &'a Primary,
@@ -30,12 +31,12 @@ pub(super) enum Gap {
     PublisherLostCommits(String),
 }
 
-/// How far the first copy is.
+/// The progress of the initial copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Copied {
     pub tables: u64,
     pub ready: u64,
-    /// Errors of the workers since the subscription was made.
+    /// The number of worker errors since the subscription was created.
     pub errors: u64,
 }
 
@@ -61,7 +62,8 @@ pub(super) async fn text(
         .map_err(|error| error.to_string())
 }
 
-/// Something of this database's subscription; `None` where there is none.
+/// Reads one `pg_subscription` column of this database's upgrade subscription. Returns `None` if there is no
+/// subscription.
 pub(super) async fn subscription(session: &Session, what: &str) -> Result<Option<String>, String> {
     let sql = format!(
         "SELECT {what} FROM pg_subscription WHERE subname = '{NAME}' \
@@ -70,7 +72,7 @@ pub(super) async fn subscription(session: &Session, what: &str) -> Result<Option
     text(session, "check the subscription", &sql).await
 }
 
-/// The tables that are replicated: all that have a WAL and are not an extension's or the agents'.
+/// Selects the replicated tables: all logged tables that belong neither to an extension nor to pgctl.
 const TABLES: &str = "SELECT string_agg(format('%I.%I', n.nspname, c.relname), ', ' ORDER BY c.oid) \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND n.nspname !~ '^pg_' \
@@ -78,7 +80,7 @@ const TABLES: &str = "SELECT string_agg(format('%I.%I', n.nspname, c.relname), '
     AND (n.nspname, c.relname) <> ('pgctl_upgrade', 'other_side') \
     AND NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e')";
 
-/// Publishes every table of a database, if that is not done.
+/// Creates the publication of all replicated tables, unless it exists.
 pub(super) async fn publish(session: &Session) -> Result<(), String> {
     let doing = "publish the tables";
     let there = format!("SELECT 1 FROM pg_publication WHERE pubname = '{NAME}'");
@@ -92,19 +94,19 @@ pub(super) async fn publish(session: &Session) -> Result<(), String> {
     run(session, doing, &format!("CREATE PUBLICATION {NAME} {tables}")).await
 }
 
-/// What a subscription begins with.
+/// The starting point of a subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Begins {
-    /// A slot of its own, and a copy of all rows.
+    /// The subscription creates its slot and copies all rows.
     WithACopy,
-    /// The slot is there, since the moment at which the other side's files were copied.
+    /// The slot exists, and starts where the file copy ends.
     AfterItsFiles,
-    /// The slot is there, since the moment at which clients changed sides.
+    /// The slot exists, and starts at the cutover or rollback.
     AtATurnover,
 }
 
 impl Link<'_> {
-    /// Makes the subscription, if it is not there, and lets it run.
+    /// Creates the subscription if necessary, and enables it.
     pub async fn subscribe(&self, begins: Begins) -> Result<(), String> {
         let copy = begins == Begins::WithACopy;
         let doing = "subscribe to the other cluster";
@@ -116,12 +118,13 @@ impl Link<'_> {
         }
         if copy {
             let from = self.from.open(&self.database.name).await?;
-            // After an interrupted rollback, reverse replication would carry the TRUNCATE below to the clients' cluster.
+            // After an interrupted rollback, reverse replication would send the `TRUNCATE` below to the cluster that
+            // serves clients.
             unsubscribe(&from).await?;
             drop_slot(&to, self.database).await?;
-            // Of an attempt that ended between the slot and the subscription.
+            // An earlier attempt may have created the slot but not the subscription.
             drop_slot(&from, self.database).await?;
-            // Of an earlier copy there may be rows.
+            // An earlier copy may have left rows.
             let has_rows = "SELECT 1 FROM pg_class WHERE oid >= 16384 AND relkind = 'r' AND pg_relation_size(oid) > 0 LIMIT 1";
             if text(&to, doing, has_rows).await?.is_some()
                 && let Some(tables) = text(&to, doing, TABLES).await?
@@ -138,11 +141,11 @@ impl Link<'_> {
         match begins {
             Begins::WithACopy => continuity::record_baseline(&to, Commits::Asynchronous).await?,
             Begins::AfterItsFiles => continuity::record_baseline(&to, Commits::Synchronous).await?,
-            // Recorded before the clients moved.
+            // The baseline was recorded before clients were switched.
             Begins::AtATurnover => {}
         }
         let commits = continuity::commit_options(&to, if copy { "off" } else { "on" }).await?;
-        // Otherwise the slot would be told that standbys need not keep it.
+        // Without `failover = true`, the subscription would clear the slot's failover flag.
         let kept = begins == Begins::AtATurnover
             && keeps_slots(&to).await?
             && keeps_slots(&self.from.open(&self.database.name).await?).await?;
@@ -166,10 +169,11 @@ impl Link<'_> {
         }
     }
 
-    /// Lets a subscription run that was made or paused before.
+    /// Enables an existing subscription.
     ///
-    /// A standby of the publisher copies the slot only now and then. If it takes over, its copy may begin before clients changed sides, and
-    /// would send back what came from here. So the subscriber keeps the place itself.
+    /// After a cutover, this first stores the start position in the subscriber's replication origin. The publisher's
+    /// standbys synchronize the slot only periodically. After a failover, their copy could start before the cutover,
+    /// and would send the subscriber's own rows back to it.
     async fn enable(&self, to: &Session, begins: Begins) -> Result<(), String> {
         let doing = "enable the subscription";
         if begins == Begins::AtATurnover {
@@ -190,7 +194,7 @@ impl Link<'_> {
         run(to, doing, &format!("ALTER SUBSCRIPTION {NAME} ENABLE")).await
     }
 
-    /// Ends the subscription, if there is one, and leaves the other side's slot alone.
+    /// Drops the subscription, if there is one. The publisher's slot is kept.
     pub async fn unsubscribe(&self) -> Result<(), String> {
         unsubscribe(&self.to.open(&self.database.name).await?).await
     }
@@ -207,7 +211,7 @@ impl Link<'_> {
             .then(|| Gap::SubscriberFailedOver(name.clone())))
     }
 
-    /// Whether the publisher still has what the subscriber needs.
+    /// Returns whether the publisher's slot exists and has not lost WAL.
     pub async fn has_its_slot(&self) -> Result<bool, String> {
         let from = self.from.open(&self.database.name).await?;
         let sql = format!(
@@ -244,7 +248,10 @@ impl Link<'_> {
     }
 }
 
-/// Lets a subscription rest, if there is one. Whoever copies a table would go on to its end: he is ended, and gives the room back.
+/// Disables the subscription, if there is one.
+///
+/// Table synchronization workers would finish their table, so they are terminated, and the partial copies are vacuumed
+/// to free their disk space.
 pub(super) async fn pause(to: &Session) -> Result<(), String> {
     let doing = "disable the subscription";
     match subscription(to, "subenabled").await?.as_deref() {
@@ -263,7 +270,7 @@ pub(super) async fn pause(to: &Session) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether the standbys of that server can keep logical slots.
+/// Returns whether the server's version can synchronize logical slots to standbys.
 pub(super) async fn keeps_slots(session: &Session) -> Result<bool, String> {
     let sql = format!(
         "SELECT current_setting('server_version_num')::int >= {}",
@@ -288,7 +295,7 @@ pub(super) async fn unsubscribe(to: &Session) -> Result<(), String> {
     Ok(())
 }
 
-/// Drops the slot of a database, whoever still reads from it, and those that its first copy has left.
+/// Drops a database's upgrade slot and any slots left by its initial copy, terminating their WAL senders.
 pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<(), String> {
     let doing = "drop the upgrade's replication slot";
     let other_side = format!("SELECT to_regclass('{OWN_SCHEMA}.other_side')");
@@ -320,10 +327,11 @@ pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<
     text(session, doing, &gone).await.map(drop)
 }
 
-/// With nothing under way on that side: what comes back begins here. What was there before came from the other side.
+/// Makes the replicated changes durable, and advances the reverse slot past them. The server must have no clients, so
+/// that all earlier WAL came from the other cluster.
 ///
-/// During a cutover the subscription commits without waiting for disks and standbys; one worker that waited for each of its clients' transactions
-/// would not keep up with them. So this waits once for all of them, before clients are told that their rows are on this side.
+/// During a cutover the subscription commits asynchronously, because a single worker that waited for every commit could
+/// not keep up. So one synchronous commit here covers all of them, before this cluster accepts clients.
 pub(super) async fn begin_here(session: &Session, database: &Database) -> Result<(), String> {
     let doing = "make the replicated changes durable";
     run(session, doing, "SET synchronous_commit = on").await?;
@@ -340,7 +348,8 @@ pub(super) async fn begin_here(session: &Session, database: &Database) -> Result
     run(session, "start reverse replication", &sql).await
 }
 
-/// A slot from now on, until this primary is another one; gives its place in the WAL. It waits for transactions that run.
+/// Creates the slot for a file copy and returns its LSN. This waits for running transactions. The slot does not survive
+/// a change of primary.
 pub(super) async fn make_first_slot(session: &Session, database: &Database) -> Result<Lsn, String> {
     let sql = format!(
         "SELECT lsn FROM pg_create_logical_replication_slot('{}', 'pgoutput')",
@@ -356,7 +365,7 @@ pub(super) async fn make_first_slot(session: &Session, database: &Database) -> R
     })
 }
 
-/// Has nothing sent that was committed before `end`.
+/// Advances the slot to `end`, so that earlier commits are not sent.
 pub(super) async fn begin_at(session: &Session, database: &Database, end: Lsn) -> Result<(), String> {
     let sql = format!(
         "SELECT pg_replication_slot_advance(slot_name, '{end}') FROM pg_replication_slots \
@@ -366,7 +375,7 @@ pub(super) async fn begin_at(session: &Session, database: &Database, end: Lsn) -
     asked(session, &sql).await.map(drop)
 }
 
-/// A slot from now on, for the way back.
+/// Creates the slot for reverse replication, as a failover slot if the version supports that.
 pub(super) async fn make_slot(session: &Session, database: &Database) -> Result<(), String> {
     let kept = match keeps_slots(session).await? {
         true => ", false, false, true",

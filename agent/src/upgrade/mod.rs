@@ -1,36 +1,36 @@
-//! A major upgrade: a new cluster beside this one, on the same machines, kept in step by logical replication.
+//! Major upgrades: a new cluster runs on the same hosts as the old one, and is kept current by logical replication.
 //!
-//! What is to be stands in the replicated state of the old cluster (`agent_core::cluster::Upgrade`). The agent of its primary brings it
-//! about, and remembers nothing: each step begins with a look at what is there, so that whoever comes after it goes on.
+//! The old cluster's replicated state describes the upgrade (`agent_core::cluster::Upgrade`), and the agent of its
+//! primary executes it. That executor is stateless: each step first inspects what exists, so any other agent can resume
+//! it.
 //!
-//! | file | does |
-//! |---|---|
-//! | `steps`, `executor` | the runner's view of an upgrade; its steps, on the old cluster's primary |
-//! | `in_place` | the same where `pg_upgrade` does it while clients wait |
-//! | `by_files` | the first copy as one of files, for databases whose rows take too long |
-//! | `new_side`, `node_file` | on every node: the agent of the new cluster, and its configuration |
-//! | `primary` | finds the primary of either cluster, and opens sessions with it |
-//! | `schema` | roles, databases and schemas, by the new version's own programs |
-//! | `link` | logical replication from one side to the other, in either direction |
-//! | `sides` | clients change sides, or stay: everything around the one entry that says who serves |
-//! | `turnover` | what happens in between: the rest, sequences, and the other way round |
-//! | `wal_marker` | proves that a subscriber has caught up, without a marker table |
-//! | `extension_rows` | what people have written into extensions' own tables |
-//! | `readers` | those who read changes of rows go on at the other side |
-//! | `takedown` | leaves nothing of it behind |
-//! | `gate` | copies or reports everything that is not a row, before clients move |
-//! | `sequences`, `unvalidated` | sequence values; `NOT VALID` constraints |
-//! | `inheritance` | the replicated state that the new cluster takes over |
-//! | `forwarding`, `replacement` | the old ports after the cutover, and after the end |
-//! | `health`, `final_backup` | lag and errors; the backup before rollback is closed |
-//! | `compare` | both sides, table by table, beside the load |
-//! | `room` | whether disks have room for both clusters |
-//! | `checks`, `check_queries`, `capacity`, `rehearsal` | what stands in the way, before anything is begun |
-//! | `service` | all of this for `pgctl`, and what the two clusters ask of each other |
+//! * `steps`, `executor`: the procedure runner's interface, and the steps.
+//! * `pg_upgrade.rs`: the offline method, during which clients wait.
+//! * `file_copy`: an initial copy of files instead of rows, for large databases.
+//! * `new_agent`, `node_file`: the new cluster's agent on each node, and its configuration.
+//! * `primary`: finds either cluster's primary and opens sessions.
+//! * `schema`: copies roles, databases and schemas with the new version's binaries.
+//! * `replication`: logical replication in either direction.
+//! * `cutover`: switches clients, around the log entry that decides which cluster serves.
+//! * `cutover_database`: the per-database steps: catch-up, sequences and reverse replication.
+//! * `wal_marker`: proves that a subscriber has caught up, without a marker table.
+//! * `extension_rows`: user data in the tables of extensions.
+//! * `logical_slots`: moves logical replication consumers to the other cluster.
+//! * `cleanup`: removes the objects that the upgrade created.
+//! * `reconcile`: copies or reports everything other than rows before a cutover.
+//! * `sequences`, `not_valid_constraints`: sequence values and `NOT VALID` constraints.
+//! * `inheritance`: the replicated state that the new cluster inherits.
+//! * `forwarding`, `replacement`: the old ports after the cutover, and after the upgrade finishes.
+//! * `health`, `final_backup`: lag and errors; the backup taken before rollback becomes impossible.
+//! * `compare`: compares both clusters table by table, under load.
+//! * `disk_space`: checks that the disks can hold both clusters.
+//! * `checks`, `check_queries`, `capacity`, `rehearsal`: find blockers before the upgrade starts.
+//! * `service`: the gRPC services for `pgctl` and between the two clusters.
 //!
-//! *Invariant:* a cluster lets clients in only by its own replicated state, and the new one's follows the old one's. So the moment at
-//! which sides are changed is one entry of one log.
-//! *Invariant:* nothing here is waited for by the node's loop, the lease or a promotion.
+//! Invariants:
+//! * Each cluster accepts clients according to its own replicated state, and the new cluster's state follows the old
+//!   one's. A cutover is therefore a single entry in one log.
+//! * The node loop, the lease and promotions never wait for this module.
 
 mod bin_dir;
 mod by_files;
@@ -87,7 +87,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The folder of a version's programs, which are run to be asked for it: not on a thread that others wait for.
+/// Finds the binary directory of a major version. This runs the binaries, so it uses a blocking thread.
 async fn programs_of(bin_dir: Option<&str>, major: u32) -> Result<PathBuf, String> {
     let bin_dir = bin_dir.map(PathBuf::from);
     let found = tokio::task::spawn_blocking(move || find_programs(bin_dir.as_deref(), major)).await;
@@ -98,18 +98,18 @@ async fn programs_of(bin_dir: Option<&str>, major: u32) -> Result<PathBuf, Strin
 
 const PROPOSE_WITHIN: Duration = Duration::from_secs(5);
 
-/// What upgrades need of this node.
+/// The node's components that upgrades use.
 pub struct Upgrades {
     pub consensus: Arc<dyn Consensus>,
     /// `None` on a witness.
     pub server: Option<Instance>,
     pub connector: Connector,
     pub file: NodeFile,
-    /// The epoch under which this node's server is the primary at this moment.
+    /// Returns the epoch in which the local server currently accepts writes.
     pub writable: Box<dyn Fn() -> Option<Epoch> + Send + Sync>,
-    /// What all nodes have reported.
+    /// Returns the latest reports of all nodes.
     pub reports: Box<dyn Fn() -> Arc<ClusterView> + Send + Sync>,
-    /// Those before the cluster, whose clients wait while they change sides.
+    /// Returns the poolers, which are paused during a cutover.
     pub poolers: Box<dyn Fn() -> Option<Arc<Poolers>> + Send + Sync>,
     pub meters: agent_runner::Meters,
     pub lasting_error: lasting_error::LastingError,

@@ -1,7 +1,7 @@
-//! On every node: the agent of the new cluster, as long as an upgrade wants it.
+//! Supervises the new cluster's agent on each node during an upgrade, and cleans up after an abort.
 //!
-//! It is this very program with a configuration of its own, and ends with whoever has started it; its server runs on, as any agent's
-//! does, and the next one takes it up.
+//! The new agent is this same program with its own configuration, and exits with its parent. As usual, its server keeps
+//! running and the next agent adopts it.
 
 use super::node_file::new_name;
 use super::{Replaced, Upgrades, takedown};
@@ -21,15 +21,15 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// How often to look whether the new agent and its role are there.
+/// How often the new agent and the upgrade's role are checked.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long an agent may take to end.
+/// How long an agent or a killed server may take to exit.
 const END: Duration = Duration::from_secs(15);
 /// The new agent's configuration, in its state directory.
 pub(super) const FILE: &str = "node.toml";
-/// Whose data and state lie there. Only what an upgrade has made is ever removed.
+/// The file with the ID of the upgrade that owns the directories. Only what an upgrade has created is ever removed.
 pub(super) const MARK: &str = "upgrade.id";
-/// What systemd tells this agent alone.
+/// Environment variables that are meant for this agent only.
 const OF_THIS_AGENT: [&str; 4] = [
     "NOTIFY_SOCKET",
     "WATCHDOG_USEC",
@@ -37,7 +37,7 @@ const OF_THIS_AGENT: [&str; 4] = [
     crate::container::SUPERVISED,
 ];
 
-/// A signal to this agent that also concerns the new one, which may have the clients.
+/// A request that must also reach the new agent, whose cluster may be serving clients.
 pub enum NewAgentRequest {
     Reload,
     /// Switch over and stop the server, then reply. The new agent is not started again.
@@ -45,10 +45,11 @@ pub enum NewAgentRequest {
 }
 
 impl Upgrades {
-    /// Keeps the new cluster's agent on this node running while there is an upgrade, and removes what one that was given up has left.
+    /// Keeps the new cluster's agent running on this node during an upgrade, and removes the files of aborted upgrades.
     ///
     /// # Errors
-    /// When the new agent must take this one's place.
+    ///
+    /// Returns [`Replaced`] when the new agent must replace this one.
     pub async fn keep_new_side(
         self: Arc<Self>,
         mut requests: mpsc::UnboundedReceiver<NewAgentRequest>,
@@ -154,7 +155,7 @@ impl Upgrades {
         };
         if !runs {
             let (room, state, wanted) = (self.file.clone(), state.clone(), upgrade.clone());
-            // Files and programs are looked at.
+            // This accesses files and runs binaries, so it needs a blocking thread.
             let made = tokio::task::spawn_blocking(move || {
                 let bin_dir = wanted.bin_dir.as_deref().map(Path::new);
                 let programs = room
@@ -192,7 +193,8 @@ impl Upgrades {
         Ok(())
     }
 
-    /// Another node may be the primary by now, and this one does not know how far `pg_upgrade` had come here.
+    /// Cleans up after a `pg_upgrade` run that was reverted. Each node does this itself, because the current primary
+    /// may be another node, which cannot see how far the run got here.
     async fn clear_what_was_undone(&self, upgrade: &Upgrade) -> Result<(), String> {
         let at_work = upgrade.copies_files && (self.writable)().is_some();
         let undone = matches!(upgrade.phase, UpgradePhase::Building | UpgradePhase::Ready) && !at_work;
@@ -206,7 +208,7 @@ impl Upgrades {
         }
     }
 
-    /// Where `pg_upgrade` makes the new data, for what needs none of its programs.
+    /// Describes the target of `pg_upgrade` without its binaries, for cleanup.
     fn successor(&self, to: u32) -> Option<Successor> {
         let places = self.file.places(to);
         Some(Successor {
@@ -218,7 +220,8 @@ impl Upgrades {
         })
     }
 
-    /// Has nothing of the new cluster write here any more, and says so once this node's voice in its lease has run out.
+    /// Kills this node's new server, waits until this node's promise to the new cluster's lease has expired, and then
+    /// reports that.
     async fn end_new_side(&self, state: &ClusterState, upgrade: &Upgrade) -> Result<(), String> {
         let me = self.consensus.node_id();
         if upgrade.ended.contains(&me) {
@@ -246,7 +249,7 @@ impl Upgrades {
         data_dir: &Path,
         state_dir: &Path,
     ) -> Result<(), String> {
-        // The state no longer says which name an aborted upgrade has used.
+        // The state no longer records which cluster name an aborted upgrade used, so try both.
         for replaces in [false, true] {
             let (cluster, node) = (new_name(state, to, replaces), self.file.config.node.name.clone());
             let (of, state_dir) = (data_dir.to_owned(), state_dir.to_owned());
@@ -255,7 +258,7 @@ impl Upgrades {
         Ok(())
     }
 
-    /// On the new cluster's primary: the role is there while it is needed.
+    /// On the new cluster's primary, creates the upgrade's role at the start and drops it at the end.
     async fn see_to_the_role(&self, upgrade: &Upgrade) {
         let Some((folder, port)) = self.file.socket(upgrade) else {
             return;
@@ -267,7 +270,7 @@ impl Upgrades {
         let target = pg_client::Target::socket(folder, port, superuser)
             .with("dbname", "postgres")
             .with("application_name", "pgctl-upgrade");
-        // Until the new server runs there is nothing to see to.
+        // The new server may not be running yet.
         let Ok(session) = Session::open(&target, "the new server".to_owned(), LOOK).await else {
             return;
         };
@@ -291,7 +294,7 @@ impl Upgrades {
         }
     }
 
-    /// The versions and ids of upgrades that were given up, and have left something on this node.
+    /// Returns the version and ID of each aborted upgrade that has left files on this node.
     async fn given_up_here(&self, state: &ClusterState) -> Result<Vec<(u32, String)>, String> {
         if state.upgrades_given_up.is_empty() {
             return Ok(Vec::new());
@@ -306,11 +309,11 @@ impl Upgrades {
         found.await.map_err(|error| error.to_string())
     }
 
-    /// Removes the agent, the server and the data of a new cluster that was given up.
+    /// Kills the servers and removes the files of aborted upgrades. Returns true once nothing is left.
     ///
-    /// It has to be written down of this very upgrade that it was given up. That the state knows of none shows nothing: it may be old.
-    /// True once there is nothing left. What that agent had under way may write a little longer than it lived: it is looked again, until
-    /// nothing had to be removed.
+    /// An upgrade must be explicitly recorded as aborted. Its absence from the state proves nothing, because the state
+    /// may be old. The new agent's child processes may write briefly after it has exited, so removal is repeated until
+    /// a pass finds nothing.
     async fn remove(&self, state: &ClusterState) -> Result<bool, String> {
         let mut clean = true;
         for (to, _) in self.given_up_here(state).await? {
@@ -330,7 +333,7 @@ impl Upgrades {
                     continue;
                 }
             }
-            // Last: it says that the rest was to be removed.
+            // Remove the state directory last, because it records that the other files must be removed.
             was_removed(
                 &places.state_dir,
                 tokio::fs::remove_dir_all(&places.state_dir).await,
@@ -344,14 +347,14 @@ impl Upgrades {
     }
 }
 
-/// On the way back after `pg_upgrade` the new data are removed when the old version serves again, and not before: they may be all that
-/// there is.
+/// Returns whether a rollback after `pg_upgrade` is still in progress. The new data directory is kept until the old
+/// version serves again, because it may be the only copy.
 fn waits_for_the_old_version(state: &ClusterState) -> bool {
     let upgrade = state.upgrade.as_ref();
     upgrade.is_some_and(|upgrade| upgrade.transfer.is_some() && !upgrade.ended.is_empty())
 }
 
-/// Ends whatever is left of the server on this data directory, whether or not its lock file still tells of it.
+/// Kills all remaining processes of a server, whether or not its `postmaster.pid` still exists.
 async fn end_server(killer: impl FnOnce() -> TreeKiller + Send + 'static) -> Result<(), String> {
     let ended = tokio::task::spawn_blocking(move || killer().kill(END));
     let ended = ended.await.map_err(|error| error.to_string())?;
@@ -395,7 +398,7 @@ fn start(file: &Path) -> io::Result<Child> {
         .stdin(Stdio::piped());
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
-        // Those of the configuration are in its file.
+        // Configuration overrides are already included in the new agent's file.
         if OF_THIS_AGENT.contains(&&*text) || (text.starts_with("PGCTL_") && text.contains("__")) {
             command.env_remove(&name);
         }
@@ -412,7 +415,7 @@ async fn pass_on(
     match request {
         NewAgentRequest::Reload => {
             if let Some(pid) = agent.as_ref().and_then(Child::id) {
-                // It may have exited just now.
+                // The agent may have just exited.
                 let _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGHUP);
             }
             true
@@ -428,7 +431,8 @@ async fn pass_on(
     }
 }
 
-/// The agent stops its server, after a switchover if it is the primary. A shutdown checkpoint can take any time.
+/// Asks the agent to stop its server, after a switchover if it is the primary. There is no timeout, because a shutdown
+/// checkpoint can take arbitrarily long.
 async fn shut_down(agent: Option<Child>) -> io::Result<()> {
     let Some(mut agent) = agent else { return Ok(()) };
     if let Some(mut input) = agent.stdin.take() {
@@ -437,17 +441,17 @@ async fn shut_down(agent: Option<Child>) -> io::Result<()> {
     agent.wait().await.map(drop)
 }
 
-/// It ends when nobody holds its standard input any more.
+/// Stops the agent by closing its standard input, and kills it after a timeout.
 async fn end(agent: Option<Child>) {
     let Some(mut agent) = agent else { return };
     drop(agent.stdin.take());
     if tokio::time::timeout(END, agent.wait()).await.is_err() {
-        // Its guard ends the server of a primary.
+        // If its server is a primary, the guard fences it.
         let _ = agent.kill().await;
     }
 }
 
-/// The versions whose state lies here, and the upgrade that has made it.
+/// Returns the major version and owning upgrade ID of each new state directory in `state_dir`.
 fn made_by_upgrades(state_dir: &Path) -> Vec<(u32, String)> {
     let entries = std::fs::read_dir(state_dir).into_iter().flatten().flatten();
     let read = |entry: std::fs::DirEntry| {
@@ -457,7 +461,7 @@ fn made_by_upgrades(state_dir: &Path) -> Vec<(u32, String)> {
     entries.filter_map(read).collect()
 }
 
-/// The data directory, and what the agent has put beside it under the same name with an ending. Whether there was anything.
+/// Removes the data directory and its siblings named `NAME.*`. Returns whether anything was removed.
 async fn remove_with_all_beside(data_dir: &Path) -> Result<bool, String> {
     let told = |error: io::Error| format!("{}: {error}", data_dir.display());
     let name = format!("{}.", data_dir.file_name().unwrap_or_default().to_string_lossy());
@@ -474,7 +478,7 @@ async fn remove_with_all_beside(data_dir: &Path) -> Result<bool, String> {
     Ok(remove(data_dir).await? | removed)
 }
 
-/// A data directory's WAL goes with it. Whether there was anything.
+/// Removes a file or directory, including a data directory's external `pg_wal`. Returns whether it existed.
 async fn remove(path: &Path) -> Result<bool, String> {
     if let Some(wal) = wal_elsewhere(path) {
         Box::pin(remove(&wal)).await?;

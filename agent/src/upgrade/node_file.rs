@@ -1,4 +1,5 @@
-//! The configuration of this node's agent in the new cluster: that of the old one, with other places, ports and programs.
+//! Builds the configuration of this node's agent in the new cluster: the old configuration with other directories,
+//! ports and binaries.
 
 use crate::config::{self, FencePolicy, HostPort, NodeConfig, Postgres};
 use agent_core::cluster::{
@@ -12,13 +13,14 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
-/// In the new agent's state directory.
+/// The file with [`Beside`], in the new agent's state directory.
 const BESIDE_FILE: &str = "predecessor.json";
 
-/// From this version on standbys keep logical slots: the way back survives a failover of the new cluster.
+/// The first major version whose standbys synchronize logical slots. From it on, rollback survives a failover of the
+/// new cluster.
 pub(super) const KEEPS_SLOTS: u32 = 17;
 
-/// This node's own configuration, and where it was read.
+/// This node's configuration and the path of its file.
 #[derive(Clone)]
 pub struct NodeFile {
     pub path: PathBuf,
@@ -27,7 +29,8 @@ pub struct NodeFile {
     pub beside: Option<Beside>,
 }
 
-/// What the old agent passes to the new one apart from `node.toml`, which can outlive the upgrade.
+/// Data that the old agent passes to the new one separately from `node.toml`, because that file can outlive the
+/// upgrade.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Beside {
     /// `None` on a witness, with `--pg-upgrade`, which copies the configuration once, and if an earlier release has started
@@ -38,10 +41,7 @@ pub struct Beside {
 }
 
 impl Beside {
-    /// Reads it from the state directory, and adjusts `config` to running next to another agent.
-    ///
-    /// # Errors
-    /// When the file cannot be read.
+    /// Reads the file from the state directory, and adjusts `config` for running next to the old agent.
     pub fn apply(config: &mut NodeConfig) -> anyhow::Result<Beside> {
         let path = config.node.state_dir.join(BESIDE_FILE);
         let read = || anyhow::Ok(serde_json::from_slice::<Beside>(&limits::read(&path)?)?);
@@ -53,7 +53,7 @@ impl Beside {
     }
 }
 
-/// Where things of the new cluster are on this node.
+/// The new cluster's directories on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Places {
     pub state_dir: PathBuf,
@@ -62,12 +62,13 @@ pub(super) struct Places {
 }
 
 impl Places {
-    /// The ID of the upgrade that has taken these places, and may delete what is in them.
+    /// Returns the ID of the upgrade that owns these directories, and may delete their contents.
     pub fn owner(&self) -> Option<String> {
         std::fs::read_to_string(self.state_dir.join(super::new_side::MARK)).ok()
     }
 
-    /// What the new cluster would adopt and an abort would delete, although no upgrade has created it.
+    /// Returns existing files that no upgrade has created, but that the new cluster would adopt and an abort would
+    /// delete.
     pub fn foreign_files(&self) -> Vec<String> {
         let Some(data_dir) = self.data_dir.as_ref().filter(|_| self.owner().is_none()) else {
             return Vec::new();
@@ -92,7 +93,7 @@ impl NodeFile {
         }
     }
 
-    /// Where the new server on this machine is reached by its Unix socket: folder and port.
+    /// Returns the Unix socket directory and port of the new server on this host.
     pub(super) fn socket(&self, upgrade: &Upgrade) -> Option<(&Path, u16)> {
         let postgres = self.config.postgres.as_ref()?;
         let port = postgres.listen.port().checked_add(upgrade.port_offset)?;
@@ -122,7 +123,7 @@ impl NodeFile {
         agent_ports::durable::replace(&path, &serde_json::to_vec(&beside)?)
     }
 
-    /// The text of the new agent's file. `programs`: the new version's.
+    /// Returns the contents of the new agent's `node.toml`. `programs` is the directory of the new version's binaries.
     pub(super) fn for_new_side(
         &self,
         state: &ClusterState,
@@ -189,7 +190,7 @@ impl NodeFile {
                     further(&postgres.advertise.to_string(), offset)?.into(),
                 ),
             ]);
-            // Beside the old one's: each has a folder of its own there.
+            // Use the same WAL volume as the old server. Each gets its own subdirectory.
             let noted = || noted_wal_place(&config.node.state_dir);
             if let Some(wal_dir) = postgres.wal_dir.clone().or_else(noted) {
                 changes.push(("postgres.wal_dir", path(&wal_dir)));
@@ -206,7 +207,7 @@ impl NodeFile {
     }
 }
 
-/// What the new server needs to follow the old one, and to be followed by it.
+/// Returns the new server's parameters, raised as needed for logical replication in both directions.
 fn for_logical_replication(postgres: &Postgres, upgrade: &Upgrade) -> BTreeMap<String, String> {
     let mut parameters = postgres.parameters.clone();
     if !upgrade.options.is_empty() {
@@ -254,7 +255,8 @@ fn with_ending(path: &Path, to: u32) -> PathBuf {
     path.with_file_name(name)
 }
 
-/// The cluster's settings as they are now. Machines that run both clusters are not turned off for the sake of the new one.
+/// Returns the cluster's current settings for `[bootstrap]`. STONITH is disabled, because the new cluster must not
+/// power off hosts that also run the old one.
 fn settings(state: &ClusterState) -> Table {
     let mut settings = state.settings.clone();
     settings.stonith = StonithMode::None;

@@ -1,4 +1,4 @@
-//! The primary of one of the two clusters: where it is, and sessions with it.
+//! Locates the primary of either cluster, and opens sessions with it.
 
 use super::Upgrades;
 use super::continuity::Promotion;
@@ -17,28 +17,28 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tonic::transport::{Channel, Endpoint};
 
-/// How long anybody may take to take a connection.
+/// The timeout for connecting to a server or an agent.
 const CONNECT: Duration = Duration::from_secs(2);
-/// How long a statement may go without being seen to compute, read or write.
+/// How long a statement may run without being seen to use the CPU or perform I/O.
 const STALL: Duration = Duration::from_secs(1_800);
 const SAMPLE_EVERY: Duration = Duration::from_secs(30);
-/// No query of an upgrade's is written to the server's log: a subscription has a password in it.
+/// Session settings. Statement logging is off, because a subscription's definition contains a password.
 const OPTIONS: &str = "-c statement_timeout=0 -c lock_timeout=5000 -c default_transaction_read_only=off \
     -c synchronous_commit=on -c log_statement=none -c log_min_duration_statement=-1 -c log_min_error_statement=panic";
-/// Not ended with the sessions of clients: see `postgres::clients`.
+/// Sessions with this name are not terminated with those of clients; see `postgres::clients`.
 const APPLICATION: &str = "pgctl-upgrade";
 
-/// Where one of the clusters takes writes, and where it may do so next.
+/// The current primary of one of the two clusters, and the other servers that may replace it.
 #[derive(Clone)]
 pub(super) struct Primary {
     pub address: HostPort,
-    /// `host:port` of its agent.
+    /// The `host:port` of the primary's agent.
     pub agent: String,
     /// The cluster's promotions, oldest first.
     pub promotions: Vec<Promotion>,
     /// When the upgrade started.
     pub upgrade_started: WallTime,
-    /// Every server of the cluster, by the name of its node.
+    /// Every server of the cluster, by node name.
     servers: BTreeMap<String, HostPort>,
     /// The new version, and whether this cluster runs it.
     version: (u32, bool),
@@ -46,7 +46,7 @@ pub(super) struct Primary {
 }
 
 impl Primary {
-    /// That of this cluster.
+    /// Returns the primary of this agent's own cluster.
     pub fn old(state: &ClusterState, upgrade: &Upgrade) -> Result<Primary, String> {
         let holder = state.holder.and_then(|holder| state.members.get(&holder));
         let holder = holder.ok_or("this cluster has no primary")?;
@@ -70,7 +70,7 @@ impl Primary {
         })
     }
 
-    /// That of the new cluster, by the word of whichever of its agents answers.
+    /// Returns the primary of the new cluster, according to its most current agent that responds.
     pub async fn new(room: &Upgrades, state: &ClusterState, upgrade: &Upgrade) -> Result<Primary, String> {
         let cluster = new_cluster(room, state, upgrade).await?;
         let holder = cluster.members.iter().find(|member| member.holder);
@@ -98,7 +98,7 @@ impl Primary {
         })
     }
 
-    /// The other servers of the cluster, each as if it were the one that takes writes.
+    /// Returns a handle for each of the cluster's other servers.
     pub fn standbys(&self) -> Vec<Primary> {
         let others = self.servers.values().filter(|server| **server != self.address);
         let at = |server: &HostPort| Primary {
@@ -108,7 +108,7 @@ impl Primary {
         others.map(at).collect()
     }
 
-    /// This cluster's server on node `name`, as if it were the primary; the primary if there is none.
+    /// Returns a handle for this cluster's server on node `name`, or for the primary if that node has none.
     pub fn on_node(&self, name: &str) -> Primary {
         Primary {
             address: self.servers.get(name).unwrap_or(&self.address).clone(),
@@ -116,13 +116,14 @@ impl Primary {
         }
     }
 
-    /// The same for the node of `other`'s primary.
+    /// Like [`Primary::on_node`], for the node that runs `other`.
     pub fn on_node_of(&self, other: &Primary) -> Primary {
         let node = other.servers.iter().find(|(_, server)| **server == other.address);
         node.map_or_else(|| self.clone(), |(name, _)| self.on_node(name))
     }
 
-    /// The old cluster, before a cutover, at the ports that are never forwarded.
+    /// Returns a handle for the old cluster that uses the bypass ports, which are never forwarded. For use before a
+    /// cutover.
     pub fn through_bypass(&self, upgrade: &Upgrade) -> Primary {
         let mut moved = self.clone();
         for server in moved.servers.values_mut().chain([&mut moved.address]) {
@@ -132,7 +133,7 @@ impl Primary {
         moved
     }
 
-    /// A session of the role that belongs to the upgrade.
+    /// Opens a session as the upgrade's role, and checks that it reached the right cluster.
     pub async fn open(&self, database: &str) -> Result<Session, String> {
         let target = pg_client::Target::tcp(&self.address.host, self.address.port, UPGRADE_ROLE)
             .with("password", self.password.expose())
@@ -153,8 +154,8 @@ impl Primary {
         }
     }
 
-    /// The same as a connection string for the server's programs, which read the password from their environment. What they make
-    /// belongs to `owner`.
+    /// Returns a connection string for PostgreSQL's client programs, and the password to pass in their environment.
+    /// Objects that they create belong to `owner`.
     pub fn for_programs(&self, database: &str, owner: &str) -> (String, &str) {
         let target = pg_client::Target::tcp(&self.address.host, self.address.port, UPGRADE_ROLE)
             .with_settings(&[format!("role={owner}").as_str()]);
@@ -171,8 +172,8 @@ impl Primary {
         (conninfo, self.password.expose())
     }
 
-    /// Runs a statement whose duration grows with the data, for as long as its backend works. `session` must come from
-    /// [`Primary::open`], which sets a lock timeout.
+    /// Runs a statement whose duration grows with the data. It times out only if its backend stops making progress.
+    /// `session` must come from [`Primary::open`], which sets a lock timeout.
     pub async fn run_long(&self, session: &Session, sql: &str) -> Result<SqlRows, String> {
         let pid = session
             .text("identify a backend", "SELECT pg_backend_pid()", STALL)
@@ -201,7 +202,8 @@ impl Primary {
         }
     }
 
-    /// For a subscription, which finds the next primary by itself.
+    /// Returns a connection string that lists all servers, so that a subscription finds the next primary after a
+    /// failover.
     pub fn for_subscriptions(&self, database: &str) -> String {
         let list =
             |part: fn(&HostPort) -> String| self.servers.values().map(part).collect::<Vec<_>>().join(",");
@@ -221,20 +223,19 @@ impl Primary {
     }
 }
 
-/// The answer to something that takes as long as it takes.
 pub(super) async fn asked(session: &Session, sql: &str) -> Result<SqlRows, String> {
     SqlSession::rows(session, sql)
         .await
         .map_err(|error| error.message)
 }
 
-/// The first column of the first row.
+/// Runs a query and returns the first column of its first row.
 pub(super) async fn value(session: &Session, sql: &str) -> Result<String, String> {
     let first = asked(session, sql).await?.into_iter().flatten().next().flatten();
     first.ok_or_else(|| "a query unexpectedly returned no value".to_owned())
 }
 
-/// The rows of a query with two columns that are not NULL.
+/// Runs a query with two non-null columns, and returns the rows as a map.
 pub(super) async fn pairs(session: &Session, sql: &str) -> Result<BTreeMap<String, String>, String> {
     let pair = |row: Vec<Option<String>>| match <[_; 2]>::try_from(row) {
         Ok([Some(key), Some(value)]) => Ok((key, value)),
@@ -243,7 +244,7 @@ pub(super) async fn pairs(session: &Session, sql: &str) -> Result<BTreeMap<Strin
     asked(session, sql).await?.into_iter().map(pair).collect()
 }
 
-/// What an agent of the new cluster says of it.
+/// Asks all agents of the new cluster for its status, and returns the most recent answer.
 pub(super) async fn new_cluster(
     room: &Upgrades,
     state: &ClusterState,

@@ -1,10 +1,11 @@
-//! Whoever reads changes of rows, such as Debezium, goes on at the other side: with a slot of the same name, that has everything that he may
-//! not have read yet.
+//! Moves logical replication consumers, such as Debezium, to the other cluster. Each gets a slot of the same name,
+//! which has every change that the consumer may not have read.
 //!
-//! The two sides number their WAL each in its own way. A reader that keeps a position itself has to be given the new one.
+//! The two clusters' LSNs are unrelated, so a consumer that stores its own position must be given the new one.
 //!
-//! *Invariant:* a slot of a reader's name on the side without clients has everything that he has not confirmed, whoever dies when. So a new
-//! one is temporary until he has confirmed what was committed before it.
+//! Invariant: on the cluster without clients, a slot with a consumer's name has every change that the consumer has not
+//! confirmed, whatever crashes occur. So a new slot stays temporary until the consumer has confirmed all earlier
+//! commits.
 
 use super::link::text;
 use super::primary::asked;
@@ -15,39 +16,40 @@ use tokio::time::Instant;
 
 const POLL: Duration = Duration::from_millis(100);
 
-/// A slot that somebody reads from, as it is on the other side.
+/// A consumer's slot on the target cluster.
 pub(super) struct Reader {
     pub slot: String,
-    /// Where its changes begin there.
+    /// The LSN at which the slot's changes begin.
     pub begins: String,
     pub since: Since,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Since {
-    /// It was made for this change of sides.
+    /// The slot was created for this cutover or rollback.
     Now,
-    /// There was one, and it begins now.
+    /// An existing slot was replaced by one that starts now.
     Renewed,
-    /// There was one, and it has all that was committed since clients left that side.
+    /// An existing slot was kept. It has all changes since clients left that cluster.
     Before,
 }
 
 struct Slot {
     name: String,
     plugin: String,
-    /// Somebody is connected to it.
+    /// Whether a consumer is connected.
     read: bool,
 }
 
-/// Makes the slots, and waits until each reader has read everything that was committed before.
+/// Recreates the logical slots on the target, and waits for their consumers to confirm all earlier commits.
 ///
-/// Nobody can tell a reader who is away for a moment, or who asks now and then, from one who will never come back. So each slot counts.
+/// Inactive slots count too, because a consumer that is briefly away, or that polls, looks the same as one that is gone
+/// for good.
 pub(super) async fn lead_over(pair: &mut Pair) -> Result<(), String> {
     let mut new = Vec::new();
     for slot in slots(&pair.from).await? {
         match begins(&pair.to, &slot.name).await? {
-            // Who has not come to this side since clients did goes on where he was.
+            // The consumer has not followed the clients to this cluster, so it continues with its existing slot.
             Some(begins) if !slot.read => pair.readers.push(Reader {
                 slot: slot.name,
                 begins,
@@ -59,7 +61,7 @@ pub(super) async fn lead_over(pair: &mut Pair) -> Result<(), String> {
     if new.is_empty() {
         return Ok(());
     }
-    // What is committed after this arrives on the other side when the slots are there.
+    // Commits after this marker reach the target when the new slots already exist.
     pair.pass_a_mark(CATCH_UP).await?;
     have_read(pair, &new).await?;
     for (temporary, slot) in new {
@@ -69,7 +71,7 @@ pub(super) async fn lead_over(pair: &mut Pair) -> Result<(), String> {
     Ok(())
 }
 
-/// Those that changes can be read from, but for the upgrade's own.
+/// Lists the database's usable logical slots, except those of the upgrade and of table synchronization.
 async fn slots(session: &Session) -> Result<Vec<Slot>, String> {
     let sql = format!(
         "SELECT slot_name, plugin, active::text FROM pg_replication_slots \
@@ -88,7 +90,7 @@ async fn slots(session: &Session) -> Result<Vec<Slot>, String> {
     slots.collect()
 }
 
-/// Where a slot begins; `None` if it is not there, or has lost its WAL.
+/// Returns the slot's confirmed LSN, or `None` if the slot is missing or has lost its WAL.
 async fn begins(session: &Session, slot: &str) -> Result<Option<String>, String> {
     let sql = format!(
         "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = {} AND wal_status <> 'lost'",
@@ -97,7 +99,7 @@ async fn begins(session: &Session, slot: &str) -> Result<Option<String>, String>
     text(session, "check a consumer's logical replication slot", &sql).await
 }
 
-/// Makes a slot that ends with its session; gives its name.
+/// Creates a temporary slot with the plugin of `like`, and returns its name.
 async fn temporary(session: &Session, number: usize, like: &Slot) -> Result<String, String> {
     let sql = format!(
         "SELECT slot_name FROM pg_create_logical_replication_slot('{UPGRADE_SLOTS}reader_{number}_' || pg_backend_pid(), {}, true)",
@@ -112,7 +114,7 @@ async fn temporary(session: &Session, number: usize, like: &Slot) -> Result<Stri
     })
 }
 
-/// Waits until all of them have confirmed everything up to now.
+/// Waits until every consumer has confirmed the current WAL position.
 async fn have_read(pair: &Pair, readers: &[(String, Slot)]) -> Result<(), String> {
     let now = text(
         &pair.from,
@@ -143,7 +145,7 @@ async fn have_read(pair: &Pair, readers: &[(String, Slot)]) -> Result<(), String
     Ok(())
 }
 
-/// Has a temporary slot stay, under the name that its reader knows.
+/// Replaces a temporary slot with a permanent copy, under the name that its consumer uses.
 async fn keep(session: &Session, temporary: &str, slot: String) -> Result<Reader, String> {
     let since = match begins(session, &slot).await? {
         Some(_) => Since::Renewed,
@@ -169,7 +171,7 @@ async fn keep(session: &Session, temporary: &str, slot: String) -> Result<Reader
     })
 }
 
-/// If it is there. One that somebody else reads from stays, and is an error.
+/// Drops the slot if it exists. Fails if it is active.
 pub(super) async fn drop_slot(session: &Session, slot: &str) -> Result<(), String> {
     let sql = format!(
         "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = {}",

@@ -1,4 +1,5 @@
-//! `pgctl upgrade plan --rehearse`.
+//! Implements `pgctl upgrade plan --rehearse`, which loads the configuration and schema into a temporary server of the
+//! new version.
 
 use super::checks::{Verdict, told};
 use super::{Upgrades, programs_of};
@@ -19,7 +20,7 @@ impl Upgrades {
         bin_dir: Option<String>,
         least: BTreeMap<String, u64>,
     ) -> Check {
-        // A task of its own removes the temporary server even if the client disconnects.
+        // Use a separate task, so that the temporary server is removed even if the client disconnects.
         let task = tokio::spawn(async move {
             let _turn = ONE_AT_A_TIME.lock().await;
             let places = self.file.places(to);

@@ -1,7 +1,7 @@
-//! The end of an upgrade with `--replace`: on one node after the other, the new cluster's agent takes the place of the old one.
+//! The end of an upgrade with `--replace`: node by node, the new cluster's agent replaces the old one.
 //!
-//! The old agent stops the new agent and its server, writes `successor.toml`, and executes itself again. Before that file
-//! exists, a restart repeats the move; afterward, it completes the move.
+//! The old agent stops the new agent and its server, writes `successor.toml`, and executes itself again. A restart
+//! before that file exists repeats the move, and a restart afterward completes it.
 
 use super::primary::new_cluster;
 use super::{Upgrades, programs_of};
@@ -19,12 +19,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
-/// In the old state directory, with the path of the old data directory, until nothing of the old server is left running.
+/// A marker in the old state directory that contains the old data directory's path. It exists until no process of the
+/// old server remains.
 const RETIRING: &str = "retiring";
 const CONFIRM_AFTER: Duration = Duration::from_secs(2);
 const KILL_WITHIN: Duration = Duration::from_secs(15);
 
-/// Ends the old agent, which must then start again as the new one.
+/// The error that stops the old agent, which must then restart as the new one.
 #[derive(Debug, thiserror::Error)]
 #[error("this node is moving to the upgraded cluster")]
 pub struct Replaced;
@@ -84,7 +85,7 @@ impl Upgrades {
             && waits_for(&members, &self.file.config.node.name).is_none()
     }
 
-    /// Commits the move. The new agent and its server must have ended.
+    /// Commits the move. The new agent and its server must have stopped.
     pub(super) async fn record_move(&self, upgrade: &Upgrade) -> Result<(), String> {
         let (config, places) = (self.file.config.clone(), self.file.places(upgrade.to));
         let bin_dir = match config.postgres {
@@ -116,10 +117,8 @@ impl Upgrades {
     }
 }
 
-/// At the first start after the move: frees the port of the old server, which has normally shut down already.
-///
-/// # Errors
-/// When the old server's processes do not end.
+/// On the first start after the move, kills any remaining process of the old server to free its port. Normally it has
+/// already shut down.
 pub fn retire_old_server(loaded: &Loaded) -> anyhow::Result<()> {
     let config = &loaded.config;
     let (Some(state_dir), Some(postgres)) = (&loaded.replaced, &config.postgres) else {

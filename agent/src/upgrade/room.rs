@@ -1,22 +1,25 @@
-//! Whether the machines have room for a second cluster beside the first, which goes on serving: a full disk would end it.
+//! Checks that the hosts have disk space for a second cluster. The first is still serving clients, and a full disk
+//! would stop it.
 
 use agent_core::cluster::{ClusterState, Transfer};
 use agent_core::view::ClusterView;
 use agent_core::vitals::Disk;
 
-/// What stays free on each volume at least: a tenth of it, or this. A copy writes faster than anybody looks.
+/// Each volume must keep this much free, or a tenth of its size if that is less. A copy can write a lot between two
+/// checks.
 const MARGIN: u64 = 10_000_000_000;
 
-/// What a node needs, and what it has.
+/// The space that a node needs, and its data volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Room {
     node: String,
     needed: u64,
-    /// `None` where it has not told.
+    /// `None` if the node has not reported it.
     disk: Option<Disk>,
 }
 
-/// The data nodes that cannot take the new cluster's data, which are as large as the old one's at most, or have not told whether they can.
+/// Describes each data node that lacks space for the new cluster, or has not reported its free space. The new data is
+/// at most as large as the old, `bytes`.
 pub(super) fn look(
     state: &ClusterState,
     view: &ClusterView,
@@ -51,7 +54,8 @@ fn judge(rooms: impl Iterator<Item = Room>) -> Vec<String> {
     rooms.filter_map(lacks).collect()
 }
 
-/// The first volume on which copying must not go on, in words. That is long before it counts as full.
+/// Describes the first volume that is too full for copying to continue. The threshold is well above that of a full
+/// disk.
 pub(super) fn scarce(state: &ClusterState, view: &ClusterView) -> Option<String> {
     state.data_members().find_map(|(id, member)| {
         let disks = disks_of(view, id);

@@ -1,4 +1,4 @@
-//! Roles, databases and schemas, carried over by the new version's own programs.
+//! Copies roles, databases and schemas with the new version's `pg_dump`, `pg_dumpall` and `psql`.
 
 use super::check_queries::CHECKS;
 use super::link::text;
@@ -12,25 +12,26 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 
 const WITHIN: Duration = Duration::from_secs(30);
-/// How long a dump or a load may wait for one statement.
+/// How long a dump or a load may go without progress.
 const PROGRAM_STALL: Duration = Duration::from_secs(1_800);
-/// "It is there already", of roles, databases and other objects.
+/// The SQLSTATEs for an object, database or schema that already exists.
 const THERE_ALREADY: [&str; 3] = ["42710", "42P04", "42P06"];
-/// What belongs to the upgrade in each database of both sides.
+/// The schema of the upgrade's own objects, in each database of both clusters.
 pub(super) const OWN_SCHEMA: &str = "pgctl_upgrade";
 
-/// Each cluster's agents keep their own. The rest of that schema is the ledger of rollouts.
+/// Excludes the tables that each cluster's agents maintain themselves. The rest of the `pgctl` schema is the ledger of
+/// rollouts.
 const HEARTBEAT: &str = "--exclude-table=pgctl.(epoch|epoch_unix_us|pulse|pulse_unix_us)";
 
 /// A database of the old cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Database {
     pub name: String,
-    /// In the old cluster. Slots are named after it on both sides.
+    /// The OID in the old cluster. Slots in both clusters are named after it.
     pub oid: String,
 }
 
-/// The databases that are carried over.
+/// Lists the databases that are replicated.
 pub(super) async fn databases(old: &Session) -> Result<Vec<Database>, String> {
     let sql = "SELECT datname, oid FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid";
     let rows = old.rows("list the databases", sql, WITHIN).await;
@@ -45,8 +46,8 @@ pub(super) async fn databases(old: &Session) -> Result<Vec<Database>, String> {
     Ok(rows.into_iter().filter_map(read).collect())
 }
 
-/// What the upgrade needs in a database: a marker that shows how far the other side is, and a guard against changes of the
-/// schema, which logical replication does not carry.
+/// Creates the upgrade's objects in a database: a marker that shows the subscriber's progress, and event triggers that
+/// reject schema changes, which logical replication does not copy.
 pub(super) async fn prepare(session: &Session, system_id: &str, to: u32, level: u64) -> Result<(), String> {
     let there = format!(
         "SELECT 1 FROM pg_namespace WHERE nspname = {}",
@@ -97,7 +98,8 @@ const MARKER_TABLE: &str = "CREATE TABLE pgctl_upgrade.mark (id int PRIMARY KEY,
 /// Replaces the table where a `FOR ALL TABLES` publication would include it.
 const MARKER_SEQUENCE: &str = "CREATE SEQUENCE pgctl_upgrade.mark;";
 
-/// The agents' own sessions are let through: they see to their roles and rows at each promotion. Those of rollouts are not.
+/// Creates the event triggers that reject schema changes. The agents' sessions are exempt, because they maintain their
+/// roles and tables at each promotion. Rollouts are not.
 const FREEZE: &str = r"
 CREATE FUNCTION pgctl_upgrade.freeze() RETURNS event_trigger LANGUAGE plpgsql AS $$
 DECLARE
@@ -128,14 +130,14 @@ ALTER EVENT TRIGGER pgctl_upgrade_change ENABLE ALWAYS;
 ALTER EVENT TRIGGER pgctl_upgrade_drop ENABLE ALWAYS;
 ";
 
-/// The programs of the new version, run as the server's user.
+/// The new version's client programs, run as the server's OS user.
 pub(super) struct Programs<'a> {
     pub server: &'a Instance,
     pub folder: &'a Path,
 }
 
 impl Programs<'_> {
-    /// Roles, their settings and memberships, and tablespaces. May be repeated.
+    /// Copies roles, their settings and memberships, and tablespaces. Idempotent.
     async fn carry_globals(&self, old: &Primary, new: &Primary) -> Result<(), String> {
         let dump = self
             .run("pg_dumpall", &["--globals-only"], old, "postgres", None)
@@ -167,7 +169,8 @@ impl Programs<'_> {
         }
     }
 
-    /// The database with its settings and its whole schema. What is there already was made in one transaction, and is whole.
+    /// Copies a database with its settings and schema. The schema is loaded in one transaction, so it is complete if
+    /// the upgrade's schema exists.
     pub async fn carry_schema(
         &self,
         old: &Primary,
@@ -239,7 +242,7 @@ impl Programs<'_> {
         Ok(())
     }
 
-    /// A script that creates the database with its rows.
+    /// Returns a script that creates the database with its rows.
     pub async fn dump_database(&self, server: &Primary, name: &str) -> Result<String, String> {
         let arguments = ["--create", "--no-subscriptions"];
         Ok(self.run("pg_dump", &arguments, server, name, None).await?.stdout)
@@ -252,7 +255,10 @@ impl Programs<'_> {
             .map(drop)
     }
 
-    /// A dump has the encoding of its database. In `input` and in the output, each character stands for one byte.
+    /// Runs a client program against `server`.
+    ///
+    /// A dump has the encoding of its database, so each character of `input` and of the standard output represents one
+    /// byte.
     async fn run(
         &self,
         program: &str,
@@ -283,7 +289,7 @@ impl Programs<'_> {
         let (pid, stdin) = (child.id(), child.stdin.take());
         let write = async {
             if let (Some(mut stdin), Some(text)) = (stdin, input) {
-                // One that stops early says why on standard error.
+                // A program that exits early reports the reason on standard error.
                 let bytes: Vec<u8> = text.chars().map(|byte| byte as u8).collect();
                 let _ = stdin.write_all(&bytes).await;
             }
@@ -313,7 +319,8 @@ struct Said {
     stderr: String,
 }
 
-/// The new cluster's agents have roles and passwords of their own.
+/// Returns whether `line` creates or alters one of the agents' roles. The new cluster has its own, with other
+/// passwords.
 fn is_of_the_agents(line: &str) -> bool {
     let roles = ["pgctl_replication", "pgctl_rewind", UPGRADE_ROLE];
     let verbs = ["CREATE ROLE ", "ALTER ROLE "];
@@ -330,10 +337,10 @@ fn is_of_the_agents(line: &str) -> bool {
         })
 }
 
-/// What makes a database, and what belongs into it. `pg_dump --create` writes both, with `\connect` between them.
+/// Splits the output of `pg_dump --create` at `\connect`, into the statements that create the database and its schema.
 ///
-/// After the database's properties, `pg_dump` connects again. That would roll back the transaction in which the schema is
-/// loaded, so the second `\connect` is removed.
+/// After the database's properties, `pg_dump` connects again. That would roll back the transaction in which the schema
+/// is loaded, so the second `\connect` is removed.
 fn split_at_connect(dump: &str) -> Option<(&str, String)> {
     let (create, rest) = dump.split_at(dump.find("\n\\connect ")? + 1);
     let (connect, schema) = rest.split_once('\n')?;
@@ -348,7 +355,8 @@ fn split_at_connect(dump: &str) -> Option<(&str, String)> {
     ))
 }
 
-/// What the upgrade itself has made beside schemas, and makes on the new side by itself.
+/// Prefixes of the dumped statements for the upgrade's objects outside its schema. These are created separately on the
+/// new cluster.
 const OWN_STATEMENTS: [&str; 4] = [
     "CREATE EVENT TRIGGER pgctl_upgrade_",
     "ALTER EVENT TRIGGER pgctl_upgrade_",
@@ -356,8 +364,8 @@ const OWN_STATEMENTS: [&str; 4] = [
     "ALTER PUBLICATION pgctl_upgrade ",
 ];
 
-/// Some extensions may be in one schema only, and in another than their older version was: `pg_cron` is one. Without a word about it the
-/// server takes the right one.
+/// Removes `WITH SCHEMA` for extensions that require a fixed schema, so that the server chooses it. The schema can
+/// differ between versions, as with `pg_cron`.
 fn where_they_belong(schema: &str, in_one: &[String]) -> String {
     let lines = schema.split_inclusive('\n').map(|line| {
         let made = line.strip_prefix("CREATE EXTENSION IF NOT EXISTS ");
@@ -402,7 +410,8 @@ fn without_own_objects(schema: &str) -> String {
     kept
 }
 
-/// Files bring extensions in the versions that they had. Those that cannot be brought to the new one go on as they are; why, for each.
+/// Updates the extensions after a file copy, which keeps their old versions. Returns an error for each one that could
+/// not be updated, and stays at its version.
 pub(super) async fn update_extensions(new: &Primary, databases: &[Database]) -> Result<Vec<String>, String> {
     let outdated = "SELECT quote_ident(name) FROM pg_available_extensions WHERE installed_version <> default_version ORDER BY name";
     let mut left = Vec::new();

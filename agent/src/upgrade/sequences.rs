@@ -15,10 +15,10 @@ const LIST: &str = "SELECT c.oid, format('%I.%I', n.nspname, c.relname) \
 const UNREADABLE: &str = "could not read the value of a sequence";
 
 struct Sequence {
-    /// On the source.
+    /// The OID on the source.
     oid: String,
     name: String,
-    /// What the target has.
+    /// The value that was last copied to the target.
     copied: Option<Value>,
 }
 
@@ -92,7 +92,7 @@ async fn read(batch: &[Sequence], from: &Session) -> Result<Vec<Value>, String> 
     if called.len() != batch.len() {
         return Err(UNREADABLE.to_owned());
     }
-    // That function returns NULL after RESTART or setval(..., false), although the sequence has a value.
+    // `pg_sequence_last_value` returns NULL after `RESTART` or `setval(..., false)`, although the sequence has a value.
     let unused = batch.iter().zip(&called).filter(|(_, last)| last.is_none());
     let statements: Vec<String> = unused
         .map(|(it, _)| format!("SELECT last_value, is_called FROM {}", it.name))

@@ -1,4 +1,4 @@
-//! Upgrades for `pgctl`, and what the agents of the two clusters ask of each other.
+//! The gRPC services for upgrades: one for `pgctl`, and one between the agents of the two clusters.
 
 use super::node_file::{further, new_name};
 use super::preflight::{PassedPlan, reject_blocked};
@@ -25,14 +25,14 @@ use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-/// How long the server may take to put new access rules into force.
+/// How long the server may take to apply new `pg_hba.conf` entries.
 const IN_FORCE_WITHIN: Duration = Duration::from_secs(6);
 const POLL: Duration = Duration::from_millis(1);
-/// The longest name that a cluster may have.
+/// The maximum length of a cluster name.
 const NAME_MAX: usize = 60;
 const MAX_ACCEPTED: usize = 100;
 
-/// Answers `pgctl` on any node, and the other cluster on a primary.
+/// Serves `pgctl` on any node, and the other cluster's agents on a primary.
 #[derive(Clone)]
 pub struct UpgradeService {
     room: Arc<Upgrades>,
@@ -40,7 +40,7 @@ pub struct UpgradeService {
 }
 
 impl UpgradeService {
-    /// The services over this node's upgrades, as tonic's router takes them.
+    /// Creates both gRPC services.
     #[must_use]
     pub fn servers(room: Arc<Upgrades>) -> (UpgradeServer<UpgradeService>, ClientsServer<UpgradeService>) {
         let service = UpgradeService {
@@ -54,7 +54,7 @@ impl UpgradeService {
         self.room.propose(Some(request), act).await.map_err(of_propose)
     }
 
-    /// What older agents do not know must not come into their log.
+    /// Fails unless every agent understands upgrade commands. Older agents could not apply them from the log.
     fn all_know_upgrades(&self) -> Result<(), Status> {
         let level = self.room.consensus.state().level;
         if level >= UPGRADE_LEVEL {
@@ -89,7 +89,7 @@ impl UpgradeService {
         }
         let transfer = transfer(&pg_upgrade, to, &self.room.consensus.state())?;
         let server = self.room.server.as_ref().ok_or_else(|| {
-            // Another agent is asked then.
+            // `Unavailable` makes the client try another agent.
             refuse(
                 Code::Unavailable,
                 "witness",
@@ -138,7 +138,7 @@ impl UpgradeService {
         })
     }
 
-    /// Runs the checks of `Plan`. A witness has them run by the primary's agent.
+    /// Runs the checks of `Plan`. A witness forwards them to the primary's agent.
     async fn preflight(
         &self,
         state: &ClusterState,
@@ -216,7 +216,7 @@ impl UpgradeService {
         }
     }
 
-    /// Waits until this node has applied what was just committed: a follower is a moment behind.
+    /// Waits until the local state satisfies `there`. A follower applies a commit slightly later than the leader.
     async fn seen_here(&self, there: impl Fn(&ClusterState) -> bool) {
         let mut states = self.room.consensus.watch();
         let _ = tokio::time::timeout(PROPOSE_WITHIN, states.wait_for(|state| there(state))).await;
@@ -546,11 +546,11 @@ impl Clients for UpgradeService {
     }
 }
 
-/// Has the new cluster let clients in, or keep them out; comes back when that is in force. `line`: a connection to its primary's
-/// agent.
+/// Makes the new cluster accept or reject clients, and returns once that is in effect. `line` is a connection to its
+/// primary's agent.
 pub(super) async fn tell_new_side(line: &Channel, new: &Primary, wanted: Admission) -> Result<(), String> {
     if wanted.turn == 0 {
-        // It was founded so.
+        // Turn 0 is the state in which the cluster was bootstrapped.
         return Ok(());
     }
     let request = wire::AdmitRequest {

@@ -1,4 +1,5 @@
-//! Clients change sides: what is made ready before, and the one entry that says who serves.
+//! Cutover and rollback: prepares the other cluster, pauses clients, and commits the one log entry that decides which
+//! cluster serves them.
 
 use super::continuity::lost_commits_since;
 use super::executor::Job;
@@ -15,13 +16,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long clients may be kept waiting before everything is undone.
+/// How long clients may be paused before the attempt is reverted.
 const CUTOVER_WITHIN: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(1);
 const FIT_POLL: Duration = Duration::from_millis(250);
 
 impl Job<'_> {
-    /// Clients change to the new cluster. Until the one entry that says so everything is undone by an entry that says the opposite.
+    /// Switches clients to the new cluster. Until the entry that records the switch is committed, any failure reverts
+    /// the attempt.
     pub(super) async fn cut_over(&self) -> Result<(), String> {
         let fit = self.wait_until_fit().await;
         let (old, new) = (self.old()?, self.new_side().await?);
@@ -92,7 +94,7 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// The same in the other direction.
+    /// Switches clients back to the old cluster, like a cutover in reverse.
     pub(super) async fn roll_back(&self) -> Result<(), String> {
         let (old, new) = (self.old()?, self.new_side().await?);
         let databases = self.databases(&old).await?;
@@ -148,7 +150,8 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Obstacles to port forwarding block a replacement. Other upgrades proceed without forwarding, and say so.
+    /// Returns the blocking obstacles, and a remark. Obstacles to port forwarding block only `--replace`; other
+    /// upgrades proceed without forwarding.
     pub(super) fn weigh(&self, obstacles: Vec<Difference>) -> (Vec<Difference>, Option<String>) {
         if self.upgrade.options.replaces || obstacles.is_empty() {
             return (obstacles, None);
@@ -210,7 +213,8 @@ impl Job<'_> {
         }
     }
 
-    /// Waits for `work` as long as clients can wait, and writes down which side serves.
+    /// Runs `work` within the remaining pause, and records which cluster serves clients: phase `done` on success,
+    /// `undone` otherwise.
     async fn settle(
         &self,
         begun: Instant,
@@ -233,14 +237,15 @@ impl Job<'_> {
                     tracing::info!(after = %Span(begun.elapsed()), side = done.name(), "recorded which cluster serves clients");
                     return self.entered(done).await.map(drop);
                 }
-                // An answer that was lost says nothing: of the two entries the log takes the one that comes first.
+                // The entry may have been committed despite the error. The log accepts whichever of the two entries
+                // comes first.
                 Err(error) => error.to_string(),
             },
             Err(why) => why,
         };
         tracing::warn!(why, "clients were not switched");
         if let Err(error) = self.reach_from(turn, undone).await {
-            // The next look at the state finds which of the two was written down.
+            // The next step sees in the state which entry, if any, was committed.
             tracing::warn!(%error, "could not immediately revert the attempt to switch clients");
         }
         self.note(&format!("clients were not switched: {why}"), false, None)
@@ -263,7 +268,7 @@ impl Job<'_> {
             .map(|upgrade| upgrade.phase)
     }
 
-    /// Waits until this node has applied that phase, and tells the number that its entry has given.
+    /// Waits until this node has applied `phase`, and returns the turn number of its entry.
     async fn entered(&self, phase: UpgradePhase) -> Result<u64, String> {
         let mut states = self.room.consensus.watch();
         let there = |state: &Arc<ClusterState>| {
@@ -292,10 +297,10 @@ impl Job<'_> {
         }
     }
 
-    /// Whether the new cluster is as safe as the old one.
+    /// Checks that the new cluster's synchronous standbys are in place.
     async fn is_fit_to_serve(&self) -> Result<(), String> {
         let cluster = new_cluster(self.room, self.state, self.upgrade).await?;
-        // A single server is without them for good, and so was the old one.
+        // A single-server cluster is always degraded, as the old one was.
         let data_nodes = cluster.members.iter().filter(|member| member.kind == "data");
         let has_standbys = data_nodes.count() > 1;
         match cluster.sync {

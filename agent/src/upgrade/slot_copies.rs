@@ -1,5 +1,7 @@
-//! Copies of the slot of the way back. From PostgreSQL 17 on each standby keeps them by itself, and looks for new ones the more seldom the
-//! less happens. If clients changed sides before, a failover in the next seconds would end the way back.
+//! Waits for the target's standbys to synchronize the reverse replication slots before clients are switched.
+//!
+//! From PostgreSQL 17 on, standbys synchronize slots automatically, but poll rarely on an idle server. Without this
+//! wait, a failover just after the cutover would make rollback impossible.
 
 use super::link::{keeps_slots, slot_name};
 use super::primary::{Primary, asked};
@@ -11,11 +13,11 @@ use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Clients go on working meanwhile.
+/// Clients keep working during this time.
 const WITHIN: Duration = Duration::from_secs(20);
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
 
-/// Has every standby of `to` copy the slots that were made there, and names those that did not in time, or did not answer.
+/// Makes every standby of `to` synchronize the new slots. Returns the standbys that timed out or failed.
 pub(super) async fn bring_about(to: &Primary, pairs: &[Pair]) -> Result<Vec<HostPort>, String> {
     let Some(first) = pairs.first() else {
         return Ok(Vec::new());
@@ -56,7 +58,8 @@ pub(super) async fn bring_about(to: &Primary, pairs: &[Pair]) -> Result<Vec<Host
     }
 }
 
-/// A copy can be used once the original has left behind what was written before the copy began, which takes a record of what runs.
+/// Advances the slots on the primary. A standby's copy becomes usable only once the original has passed the WAL from
+/// before the copy was created, which needs a running-transactions record.
 async fn move_on(primary: &Session, names: &str) -> Result<(), String> {
     asked(primary, "SELECT pg_log_standby_snapshot()").await?;
     let sql = format!(
@@ -76,7 +79,7 @@ async fn copy_to(standby: &Primary, names: &str, count: usize, until: Instant) -
         if Instant::now() > until {
             return Err(format!("timed out after {}", Span(WITHIN)));
         }
-        // Whoever looks after the slots there is woken by it, and looks at once.
+        // A reload wakes the slot synchronization worker, which then runs immediately.
         asked(&session, "SELECT pg_reload_conf()").await?;
         tokio::time::sleep(LOOK_AGAIN).await;
     }

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Between the attempts of a step that is making progress.
+/// The pause between attempts of a step that is making progress.
 const SOON: Then = Then::RepeatAfter(Duration::from_millis(500));
-/// Between the attempts of a step that only maintains the present condition.
+/// The pause between attempts of a step that only maintains the current state.
 const OCCASIONALLY: Then = Then::RepeatAfter(Duration::from_secs(5));
 
 /// How long a step may continue after an abort was requested.
@@ -33,7 +33,7 @@ impl Upgrades {
 }
 
 impl Executor for Upgrades {
-    /// With the number of phase changes, so that returning to a phase is a new claim.
+    /// Includes the number of phase changes, so that returning to a phase is a new claim.
     type Step = (Epoch, u64, UpgradeStep);
 
     fn next(&self, state: &ClusterState) -> Next<Self::Step> {
@@ -102,7 +102,8 @@ fn precedes_cutover(step: UpgradeStep) -> bool {
 }
 
 impl Job<'_> {
-    /// A step that waits for the new cluster must not keep an operator from removing that cluster.
+    /// Completes a grace period after an abort request. A step that waits for the new cluster must not keep an operator
+    /// from removing it.
     async fn abort_is_overdue(&self) {
         self.is_given_up().await;
         tokio::time::sleep(ABORT_GRACE).await;

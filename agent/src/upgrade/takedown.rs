@@ -1,4 +1,4 @@
-//! Leaves nothing of an upgrade behind in a cluster, and proves it.
+//! Removes an upgrade's database objects and role from a cluster, and verifies that none remain.
 
 use super::link;
 use super::primary::Primary;
@@ -54,14 +54,14 @@ async fn leftover(session: &Session) -> Result<Option<String>, String> {
     left.map_err(|error| error.to_string())
 }
 
-/// Whether something of the upgrade may be left: its role goes last.
+/// Returns whether the upgrade's role exists. It is dropped last, so other objects may remain while it does.
 pub(super) async fn is_there(session: &dyn SqlSession) -> Result<bool, String> {
     let sql = format!("SELECT 1 FROM pg_roles WHERE rolname = '{UPGRADE_ROLE}'");
     let rows = session.rows(&sql).await.map_err(|error| error.message)?;
     Ok(!rows.is_empty())
 }
 
-/// Removes the role, by a session of somebody else.
+/// Drops the upgrade's role. `session` must belong to another role.
 pub(super) async fn role(session: &dyn SqlSession) -> Result<(), String> {
     let sql = format!("DROP ROLE IF EXISTS {UPGRADE_ROLE}");
     session.rows(&sql).await.map(drop).map_err(|error| error.message)

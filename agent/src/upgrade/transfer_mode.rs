@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 /// The first version whose `pg_upgrade` can swap files.
 const SWAPS_FROM: u32 = 18;
 
-/// `None` for an upgrade by replication.
+/// Parses and validates a transfer mode. Returns `None` for an upgrade by logical replication.
 #[allow(clippy::result_large_err, reason = "the RPC's own type")]
 pub(super) fn transfer(name: &str, to: u32, state: &ClusterState) -> Result<Option<Transfer>, Status> {
     let known = [Transfer::Link, Transfer::Clone, Transfer::Copy, Transfer::Swap];

@@ -1,5 +1,7 @@
-//! What happens between the moment in which one side has no clients left and the one in which the other takes them: the rest is
-//! replicated, sequences follow, and the way back begins.
+//! The per-database steps of a cutover or rollback.
+//!
+//! While neither cluster accepts clients, the remaining changes are replicated, sequences are copied, and the slot for
+//! reverse replication is positioned.
 
 use super::continuity::{self, Commits};
 use super::extension_rows::ExtensionRows;
@@ -17,30 +19,31 @@ use std::time::Duration;
 
 const WITHIN: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(1);
-/// How long replication may take to catch up before anybody is kept waiting.
+/// How long replication may take to catch up before clients are paused.
 pub(super) const CATCH_UP: Duration = Duration::from_secs(30);
 /// Clients are not paused while replication lags by more than this.
 const MAX_LAG: Duration = Duration::from_secs(1);
 
-/// All that can be ready before anybody is kept waiting.
+/// The result of the preparation that runs before clients are paused.
 pub(super) struct Ready {
     pub pairs: Vec<Pair>,
-    /// Standbys of the side that takes over which lack the slot of the way back.
+    /// The target's standbys that have not synchronized the reverse replication slots.
     without_slot: Vec<HostPort>,
 }
 
-/// One database with a session on either side.
+/// One database, with a session on each cluster.
 pub(super) struct Pair {
     pub database: Database,
     pub from: Session,
     pub to: Session,
     sequences: Sequences,
     extension_rows: ExtensionRows,
-    /// Those whose slots are ready on the other side.
+    /// The consumers whose slots are ready on the target.
     pub readers: Vec<Reader>,
 }
 
-/// Makes everything ready that can be ready: open sessions, and little left to be replicated.
+/// Does all the work that is possible before clients are paused: opens sessions, lets replication catch up, and creates
+/// the slots.
 pub(super) async fn prepare(from: &Primary, to: &Primary, databases: &[Database]) -> Result<Ready, String> {
     let mut pairs: Vec<Pair> = try_join_all(databases.iter().map(|database| async move {
         let name = &database.name;
@@ -56,10 +59,11 @@ pub(super) async fn prepare(from: &Primary, to: &Primary, databases: &[Database]
             return Err(Gap::SubscriberFailedOver(name.clone()).to_string());
         }
         continuity::make_asynchronous(&pair.to).await?;
-        // The side that has the clients is complete by definition, and becomes the subscriber.
+        // The cluster that serves clients is complete by definition, and becomes the subscriber.
         continuity::record_baseline(&pair.from, Commits::Synchronous).await?;
         pair.catch_up().await?;
-        // What is done again when clients wait: here it shows what would fail, before anything is made that had to be taken back.
+        // These steps are repeated while clients are paused. Running them now reveals failures before anything has to
+        // be reverted.
         pair.has_no_prepared_transaction().await?;
         let sequences = Sequences::prepare(&pair.from, &pair.to).await?;
         let extension_rows = ExtensionRows::prepare(&pair.from, &pair.to).await?;
@@ -68,14 +72,14 @@ pub(super) async fn prepare(from: &Primary, to: &Primary, databases: &[Database]
             extension_rows,
             ..pair
         };
-        // Of an attempt that was undone. To make one takes its time, and clients need not wait for that.
+        // Replace any slot left by a reverted attempt. Creating a slot is slow, so it happens before the pause.
         link::drop_slot(&pair.to, &pair.database).await?;
         link::make_slot(&pair.to, &pair.database).await?;
         Ok::<_, String>(pair)
     }))
     .await?;
     let without_slot = slot_copies::bring_about(to, &pairs).await?;
-    // Last: a slot that was made for nothing would hold WAL on a side where nobody reads.
+    // This comes last, because after a failure these slots would retain WAL on a cluster that has no consumers.
     for at in 0..pairs.len() {
         if let Err(why) = readers::lead_over(&mut pairs[at]).await {
             leave_readers(&pairs).await;
@@ -86,7 +90,7 @@ pub(super) async fn prepare(from: &Primary, to: &Primary, databases: &[Database]
 }
 
 impl Ready {
-    /// What people should know once clients have changed sides; empty if nothing.
+    /// Appends notes for the operator to `remarks`, and joins them into the status message for a completed switch.
     pub fn remarks(&self, mut remarks: Vec<String>) -> String {
         let readers = |goes_on: bool| {
             let readers = self.pairs.iter().flat_map(|pair| {
@@ -129,7 +133,8 @@ impl Ready {
     }
 }
 
-/// Clients stay where they were, and so do readers. A slot that was there before stays as well: its reader may need it another time.
+/// Drops the consumer slots that a failed attempt created. Slots that existed before are kept, because their consumers
+/// may still need them.
 pub(super) async fn leave_readers(pairs: &[Pair]) {
     for pair in pairs {
         for reader in pair.readers.iter().filter(|reader| reader.since == Since::Now) {
@@ -144,7 +149,8 @@ pub(super) async fn leave_readers(pairs: &[Pair]) {
     }
 }
 
-/// With all clients gone from `from`: has everything that they have committed arrive, runs `copy_rest`, and starts the way back.
+/// Waits until the target has every commit, runs `copy_rest`, and positions the reverse slots. The source must have no
+/// clients.
 pub(super) async fn turn_over(
     pairs: &[Pair],
     copy_rest: impl Future<Output = Result<(), String>>,
@@ -162,10 +168,10 @@ pub(super) async fn turn_over(
     try_join_all(begin).await.map(drop)
 }
 
-/// Replicates the other way: `from` took the clients over from `to`.
+/// Reverses the direction of replication, after clients have moved from `to` to `from`.
 pub(super) async fn reverse(from: &Primary, to: &Primary, databases: &[Database]) -> Result<(), String> {
     for database in databases {
-        // What comes back must not be sent on, so the old direction ends first.
+        // Stop the old direction first, so that rows are not replicated back.
         let old_way = Link {
             from: to,
             to: from,
@@ -178,17 +184,19 @@ pub(super) async fn reverse(from: &Primary, to: &Primary, databases: &[Database]
     Ok(())
 }
 
-/// For whom a mark is sent: they do not overwrite each other's.
+/// The purpose of a marker. Each has its own row, so that they do not overwrite each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mark {
     Turnover = 1,
     Comparison = 2,
 }
 
-/// Commits a row on one side and waits for it on the other. Commits arrive in their order, so everything before it is there.
+/// Commits a marker row on `from` and waits for it on `to`. Commits are applied in order, so all earlier ones have then
+/// arrived.
 ///
-/// It bears a number that was never there: after a failover the other side may have rows that this one has lost, and a count would
-/// take one of those for the new one. A database without the marker table uses a [`wal_marker`] instead.
+/// The marker is a random number. After a failover the subscriber may have rows that the publisher has lost, and a
+/// counter could mistake one of those for the new marker. A database without the marker table uses a [`wal_marker`]
+/// instead.
 pub(super) async fn pass_a_mark(
     from: &Session,
     to: &Session,
@@ -232,7 +240,7 @@ pub(super) async fn pass_a_mark(
 }
 
 impl Pair {
-    /// Waits until a commit reaches the other side within [`MAX_LAG`].
+    /// Waits until a commit reaches the subscriber within [`MAX_LAG`].
     async fn catch_up(&self) -> Result<(), String> {
         let begun = tokio::time::Instant::now();
         while begun.elapsed() < CATCH_UP {

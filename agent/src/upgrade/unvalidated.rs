@@ -3,7 +3,7 @@
 use super::primary::{asked, pairs};
 use agent_postgres::Session;
 
-/// The statement that drops each one, and the statement that adds it.
+/// Selects the statements that drop and add each such constraint.
 const CONSTRAINTS: &str = "SET LOCAL search_path = pg_catalog; \
     SELECT format('ALTER %s DROP CONSTRAINT %I', object, conname), \
       format('ALTER %s ADD CONSTRAINT %I %s; COMMENT ON CONSTRAINT %2$I ON %4$s IS %5$L', object, conname, \

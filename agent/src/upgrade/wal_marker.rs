@@ -55,7 +55,7 @@ impl Marker {
     }
 }
 
-/// One wait for a subscriber.
+/// The state of one wait for a subscriber to catch up.
 #[derive(Default)]
 pub(super) struct Wait {
     marker: Option<Marker>,

@@ -1,7 +1,8 @@
-//! An agent that archives, killed with `kill -9` at any moment, and `pgctl-wal` that goes away before it is answered: what the
-//! server was told is archived is in every repository, and it is told so in the end.
+//! Kills an archiving agent with SIGKILL at random moments, and disconnects `pgctl-wal` before it gets a reply. Every
+//! segment that was acknowledged must be in every repository, and every segment must eventually be acknowledged.
 //!
-//! The test is the server's archiver; it goes by the answers alone. PGCTL_KILL_ROUNDS, PGCTL_KILL_SEED.
+//! The test acts as the server's archiver and relies only on the replies. `PGCTL_KILL_ROUNDS` and `PGCTL_KILL_SEED`
+//! control the run.
 
 use crate::server::{OnlyWal, PATIENCE, Place, SYSTEM, content, name, quick_folder};
 use agent_archive::Sight;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const FOLDER: &str = "PGCTL_KILLED_IN";
-/// Segments that wait when an agent starts.
+/// The number of segments that are waiting when an agent starts.
 const WAITING: u64 = 6;
 
 fn number(variable: &str, usual: u64) -> u64 {
@@ -23,7 +24,7 @@ fn number(variable: &str, usual: u64) -> u64 {
     given.and_then(|text| text.parse().ok()).unwrap_or(usual)
 }
 
-/// Numbers that a seed makes.
+/// A seeded SplitMix64 generator.
 struct Dice(u64);
 
 impl Dice {
@@ -69,16 +70,16 @@ fn start(place: &Place) -> Child {
         .expect("this test's program starts")
 }
 
-/// A `pgctl-wal` that is killed so long after it has asked.
+/// Simulates a `pgctl-wal` that is killed `after` it has sent its request.
 fn ask_and_leave(place: &Place, number: u64, after: Duration) {
     if let Ok(mut stream) = UnixStream::connect(place.socket()) {
-        // Whether it is taken is nobody's business any more.
+        // The client is about to disconnect, so a write error does not matter.
         let _ = stream.write_all(format!("push pg_wal/{}\n", name(number)).as_bytes());
         std::thread::sleep(after);
     }
 }
 
-/// Asks for the next segment, and takes it for archived if that is the answer.
+/// Pushes the next segment, and recycles it if the agent acknowledges it.
 fn archive_next(place: &Place, done: &mut u64) -> bool {
     let next = *done + 1;
     if place.push(next) != "ok\n" {
@@ -90,16 +91,16 @@ fn archive_next(place: &Place, done: &mut u64) -> bool {
     true
 }
 
-/// What was answered is there, in both.
+/// Asserts that every acknowledged segment is in both repositories.
 async fn keeps_its_word(place: &Place, done: u64, what: &str) {
     let line = Line::new("alone", SYSTEM);
     for config in place.repositories() {
         let repository = Repository::open(&config).await.expect("it was begun");
         let there = inventory(&repository, &line).await.expect("lists");
-        // Those after them may be there in any order: they are archived ahead.
+        // Later segments may be present in any order, because they are archived ahead.
         let lacks = (1..=done).find(|number| !there.has(TimelineId(1), *number));
         assert_eq!(lacks, None, "{what}, {}", config.name);
-        // The last ones of them are read: those before were, when they were the last.
+        // Read only the latest segments. Earlier rounds have read the others.
         for number in done.saturating_sub(WAITING) + 1..=done {
             let fetched = repository.get_wal(&line, name(number)).await;
             let same = fetched.is_ok_and(|fetched| fetched.content == content(number, 0));
@@ -124,7 +125,7 @@ fn whoever_is_killed_what_the_server_was_told_is_archived_is() {
     let (mut written, mut done, mut in_vain) = (0, 0, 0);
     let begun = Instant::now();
     for round in 1..=rounds {
-        // A socket is there once an agent listens; that of the agent before says nothing.
+        // Remove the previous agent's socket, so that its presence shows that the new agent listens.
         let _ = fs::remove_file(place.socket());
         let mut agent = start(&place);
         while written < done + WAITING {
@@ -132,7 +133,7 @@ fn whoever_is_killed_what_the_server_was_told_is_archived_is() {
             place.write(written, &content(written, 0));
         }
         place.wait_for_socket();
-        // As the server does: one after the other, each until it is done.
+        // Like the server, push the segments in order and retry each until it succeeds.
         for _ in 0..dice.throw(WAITING) {
             let asked = Instant::now();
             while !archive_next(&place, &mut done) {
@@ -144,7 +145,7 @@ fn whoever_is_killed_what_the_server_was_told_is_archived_is() {
                 std::thread::sleep(Duration::from_millis(1));
             }
         }
-        // The next ones are asked for while it dies; the first of them is likely to be on its way.
+        // Keep pushing while the agent is killed, so that a request is probably in flight.
         let lives = Duration::from_micros(dice.throw(20_000));
         let killing = std::thread::spawn(move || {
             std::thread::sleep(lives);
@@ -165,7 +166,7 @@ fn whoever_is_killed_what_the_server_was_told_is_archived_is() {
             runtime.block_on(keeps_its_word(&place, done, &what));
         }
     }
-    // The last one lives, and everything gets there: nothing that the others left is in the way.
+    // The last agent is not killed. It must archive everything despite the leftovers of the others.
     let mut agent = start(&place);
     let started = Instant::now();
     while done < written {

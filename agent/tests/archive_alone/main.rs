@@ -1,4 +1,5 @@
-//! The archive without a server and without a cluster: asked as `pgctl-wal` asks it, over directories.
+//! Tests the archive without a server or a cluster. Requests are sent as `pgctl-wal` sends them, and the repositories
+//! are directories.
 
 mod kills;
 mod questions;

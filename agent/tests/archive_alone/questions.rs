@@ -1,4 +1,4 @@
-//! What the archive may remember between two questions, and what not.
+//! Tests which results the archive may cache between requests, and which files it serves.
 
 use crate::server::{MIB, OnlyWal, PATIENCE, Place, SYSTEM, content, name, quick_folder};
 use agent_archive::Sight;
@@ -32,7 +32,7 @@ pub fn block_on<T>(work: impl Future<Output = T>) -> T {
     runtime.expect("a runtime").block_on(work)
 }
 
-/// Puts a segment into every repository, as another node would.
+/// Stores a segment in every repository, as another node would.
 pub fn put(place: &Place, number: u64) {
     block_on(async {
         for config in place.repositories() {
@@ -74,13 +74,13 @@ fn what_was_archived_ahead_counts_only_while_the_file_is_the_same() {
     let (_folder, place) = place();
     place.write(1, &content(1, 0));
     place.write(2, &content(2, 0));
-    // Nothing that could be archived, yet.
+    // Segment 3 is not valid WAL yet.
     place.write(3, &vec![0; 1 << 20]);
     let _archive = place.start(place.repositories(), Arc::default(), holder);
     place.wait_for_socket();
     assert_eq!(place.push(1), "ok\n");
     wait_for("the next one is archived ahead", || has(&place, 2));
-    // Other content under that name, by the time that the server asks.
+    // The file has different content by the time the server pushes it.
     place.write(2, &content(2, 9));
     let said = place.push(2);
     assert!(
@@ -90,7 +90,7 @@ fn what_was_archived_ahead_counts_only_while_the_file_is_the_same() {
     place.write(2, &content(2, 0));
     assert_eq!(place.push(2), "ok\n");
     assert_ne!(place.push(3), "ok\n", "an empty file");
-    // That it failed is no answer for later.
+    // The earlier failure must not be cached.
     place.write(3, &content(3, 0));
     assert_eq!(place.push(3), "ok\n");
 }
@@ -109,7 +109,7 @@ fn what_was_not_there_is_looked_for_again() {
     };
     let _archive = place.start(place.repositories(), Arc::default(), sight);
     place.wait_for_socket();
-    // So that the repositories are begun.
+    // The first push initializes the repositories.
     wait_for("it archives", || place.push(1) == "ok\n");
     let get = |number| place.ask(&format!("get {}", name(number)));
     for number in 5..8 {
@@ -140,7 +140,7 @@ fn which_timelines_there_are_is_what_the_cluster_says() {
         let answer = place.ask(&format!("follow {timeline:08X}.history"));
         String::from_utf8_lossy(&answer).into_owned()
     };
-    // A server takes the first number that is "absent" for free.
+    // A server treats the first absent timeline number as unused.
     assert_ne!(follow(3), "absent\n", "it was reserved, wherever its history is");
     assert_eq!(follow(4), "absent\n", "nobody has it");
     let text = "1\t0/500000\tbefore\n2\t0/600000\tbefore\n";
@@ -151,7 +151,7 @@ fn which_timelines_there_are_is_what_the_cluster_says() {
 #[test]
 fn a_standby_finds_its_way_past_numbers_that_nobody_has_used() {
     let (_folder, place) = place();
-    // 9 was reserved for a grant that came to nothing; the numbers between were always free.
+    // Timeline 9 was reserved for a grant without a promotion. The numbers in between were never reserved.
     let sight = || Sight {
         holds: true,
         follows: true,
@@ -218,7 +218,7 @@ fn nothing_beyond_the_point_where_a_timeline_was_left_is_archived_as_its_wal_or_
     assert_eq!(history, b"ok\n");
     wait_for("it is put apart", || place.push(6) == "ok\n");
     assert!(!has(&place, 6), "it pollutes the line");
-    // Even where it got there by an older program, no server is given it.
+    // The segment is not served even if an older version has archived it.
     put(&place, 6);
     assert!(place.ask(&format!("get {}", name(4))).starts_with(b"content "));
     assert_eq!(place.ask(&format!("get {}", name(6))), b"absent\n");

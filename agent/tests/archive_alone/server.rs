@@ -1,4 +1,4 @@
-//! A server of which only `pg_wal` is there, and who asks for it.
+//! A fake server that consists only of `pg_wal`, and a client for the archive's socket.
 
 use agent_archive::{Archive, ArchiveConfig, Sight};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
@@ -55,7 +55,7 @@ impl BackupSource for OnlyWal {
     }
 }
 
-/// The folders of one node.
+/// The directories of one node.
 pub struct Place {
     pub folder: PathBuf,
 }
@@ -68,7 +68,7 @@ impl Place {
         fs::write(self.folder.join("key"), "0f".repeat(32)).expect("a key");
     }
 
-    /// Two, the second one encrypted.
+    /// Returns two repositories, the second of which is encrypted.
     pub fn repositories(&self) -> Vec<RepositoryConfig> {
         let near = RepositoryConfig::directory("near", self.folder.join("near"));
         let far = RepositoryConfig {
@@ -122,12 +122,13 @@ impl Place {
             .join(format!("archive_status/{}.{suffix}", name(number)))
     }
 
-    /// The server has finished a segment.
+    /// Writes a finished segment and marks it as ready, as the server would.
     pub fn write(&self, number: u64, content: &[u8]) {
         static WRITES: AtomicU64 = AtomicU64::new(0);
         let path = self.wal().join(name(number).to_string());
         fs::write(&path, content).expect("written");
-        // The kernel's time stamps are milliseconds apart, and a server does not write a segment twice within one.
+        // File timestamps have a resolution of milliseconds. A real server never rewrites a segment that quickly, so
+        // make each mtime distinct.
         let file = fs::File::options().write(true).open(&path).expect("it is there");
         let written = file.metadata().and_then(|metadata| metadata.modified());
         let later = Duration::from_secs(WRITES.fetch_add(1, Ordering::Relaxed));
@@ -136,14 +137,14 @@ impl Place {
         fs::write(self.status(number, "ready"), "").expect("written");
     }
 
-    /// What `pgctl-wal` asks, and the answer; empty where nobody answers.
+    /// Sends a request as `pgctl-wal` does. Returns the reply, which is empty if the agent does not respond.
     pub fn ask(&self, question: &str) -> Vec<u8> {
         let Ok(mut stream) = UnixStream::connect(self.socket()) else {
             return Vec::new();
         };
         stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
         let mut answer = Vec::new();
-        // An agent that is killed meanwhile closes the connection.
+        // The connection closes if the agent is killed meanwhile.
         let asked = stream.write_all(format!("{question}\n").as_bytes());
         if asked.and_then(|()| stream.read_to_end(&mut answer)).is_err() {
             return Vec::new();
@@ -175,7 +176,8 @@ pub fn content(number: u64, fill: u8) -> Vec<u8> {
     content
 }
 
-/// On something that is flushed in no time, where there is such a thing: a kill loses nothing of what was written.
+/// Creates a temporary directory on tmpfs if available, where fsync is fast. Killing a process loses no written data
+/// there either.
 pub fn quick_folder() -> TempDir {
     let memory = Path::new("/dev/shm");
     let made = match memory.is_dir() {

@@ -1,4 +1,5 @@
-//! Three real nodes over loopback: founding, losing leaders, restarting, and never losing what was acknowledged.
+//! Tests a three-node Raft group over loopback: bootstrap, leader loss, restarts, and the durability of acknowledged
+//! entries.
 
 use crate::support::*;
 use agent_consensus::{ConsensusHandle, RaftHealth};
@@ -45,7 +46,7 @@ async fn a_lone_node_leads_on_while_nothing_is_written() {
     let handle = agent.handle().await;
     founded(&handle).await;
     eventually("the only voter to lead", || handle.leads().then_some(())).await;
-    // Nobody is there to answer it, so nothing but time passes: more of it than any lease has.
+    // There are no followers to reply, so just wait for longer than any leader lease.
     let until = std::time::Instant::now() + Duration::from_secs(3);
     while std::time::Instant::now() < until {
         assert!(handle.leads(), "the only voter has lost the lead to nobody");
@@ -116,7 +117,8 @@ async fn one_node_alone_founds_a_cluster_of_one() {
 async fn a_founder_killed_in_the_middle_completes_the_same_cluster_when_it_is_back() {
     let mut homes = homes::<3>();
     let members = listed(&homes);
-    // The founder finds both others, so it begins; one is killed at some moment of it, then the founder.
+    // The bootstrapping node starts once it reaches both others. After a varying delay, one of those is killed, and
+    // then that node itself.
     for delay in [0, 5, 20, 60, 150, 400] {
         for home in &homes {
             if home.state_dir().exists() {
@@ -167,7 +169,7 @@ async fn whatever_node_is_asked_a_change_goes_through_the_leader_and_its_answer_
         for other in &handles {
             sees_note(other, &text).await;
         }
-        // A refusal of the state machine comes back as it is.
+        // A rejection by the state machine is returned unchanged.
         let end = Command::ChangeSettings {
             request: RequestId(format!("bad {at}")),
             settings: Box::new(Settings {
@@ -180,7 +182,7 @@ async fn whatever_node_is_asked_a_change_goes_through_the_leader_and_its_answer_
         let refused = handle.propose(end, Duration::from_secs(20)).await;
         assert!(matches!(refused, Err(ProposeError::Rejected(_))), "{refused:?}");
     }
-    // The same request sent twice, to different nodes, is done once.
+    // The same request sent to two nodes is applied once.
     let pause = |reason: &str| Command::Pause {
         request: RequestId("pause".into()),
         reason: reason.to_owned(),
@@ -217,7 +219,7 @@ async fn nothing_acknowledged_is_lost_when_leaders_are_killed_and_when_all_are_k
         acknowledged.push(text);
         let at = usize::try_from(leading.node_id().0 - 1).expect("small");
         agents[at].take().expect("running").kill().await;
-        // The other two go on without it.
+        // The other two nodes continue without the leader.
         let rest: Vec<_> = handles
             .iter()
             .filter(|handle| handle.node_id() != leading.node_id())
@@ -317,7 +319,7 @@ async fn a_planned_end_hands_the_leadership_over() {
             .find(|handle| handle.leads() && handle.node_id() != leading.node_id())
     })
     .await;
-    // The old one hears of it a message later.
+    // The old leader learns of the change with the next message.
     eventually("the old leader to know", || (!leading.leads()).then_some(())).await;
     propose_note(next, "after").await;
     for agent in agents {
@@ -349,7 +351,7 @@ async fn change_timing_under_writes<const N: usize>() {
         .propose(change, Duration::from_secs(20))
         .await
         .expect("committed");
-    // Longer than every node waits before it restarts Raft.
+    // Keep writing for longer than any node waits before it restarts Raft.
     let mut written = Vec::new();
     for (number, handle) in (0..70).zip(handles.iter().cycle()) {
         let text = format!("note {number}");

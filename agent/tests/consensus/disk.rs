@@ -1,4 +1,4 @@
-//! Nodes whose disks are slow or fail.
+//! Tests nodes whose disks are slow or failing.
 
 use crate::support::*;
 use agent_consensus::{ConsensusHandle, InitialMember, RaftHealth};
@@ -70,7 +70,7 @@ async fn a_leader_whose_disk_is_full_stops_says_why_and_is_replaced() {
     assert!(refused.expect_err("stopped").to_string().contains("free space"));
     assert_ne!(cluster.leader().await, at);
 
-    // With space on its disk, the agent comes back with all it had.
+    // Once the disk has space again, the agent restarts with all of its entries.
     cluster.agents.remove(at).kill().await;
     let agent = cluster.homes[at].start(&cluster.members);
     sees_note(&agent.handle().await, "without it").await;
@@ -85,7 +85,7 @@ async fn a_leader_with_a_slow_disk_hands_the_leadership_over() {
     let cluster = three_nodes().await;
     let at = cluster.leader().await;
     cluster.disks[at].syncs_take(Duration::from_millis(2_500));
-    // The others commit without its disk; nothing but its own watch makes it give way.
+    // The others can commit without the slow disk, so only the leader's own disk monitoring makes it step down.
     let slow = cluster.handles[at].clone();
     let writing = tokio::spawn(async move { slow.propose(note("slowly"), Duration::from_secs(20)).await });
     let next = eventually("another Raft leader", || {
@@ -97,7 +97,7 @@ async fn a_leader_with_a_slow_disk_hands_the_leadership_over() {
     })
     .await;
     propose_note(&cluster.handles[next], "quickly").await;
-    // Whether the first one was acknowledged or not, it is one of the two and never both.
+    // The first proposal may or may not be acknowledged. If it was, it must have been applied.
     let outcome = writing.await.expect("no panic");
     if outcome.is_ok() {
         sees_note(&cluster.handles[next], "slowly").await;

@@ -1,4 +1,4 @@
-//! Agents' consensus, several of them in one process, over loopback.
+//! Tests Raft with several agents in one process, over loopback.
 
 mod cluster;
 mod disk;

@@ -1,4 +1,4 @@
-//! Nodes that come and go: let in, refused, wiped, removed.
+//! Tests membership changes: joining, rejection, wiped nodes and removal.
 
 use crate::support::*;
 use agent_consensus::{ConsensusHandle, InitialMember};
@@ -15,7 +15,7 @@ struct Cluster {
     handles: Vec<ConsensusHandle>,
 }
 
-/// A founded cluster of nodes `n1` to `n<size>`.
+/// Returns a bootstrapped cluster of the nodes `n1` to `n<size>`.
 async fn cluster(size: usize) -> Cluster {
     let mut homes: Vec<Home> = (1..=size)
         .map(|number| Home::new(&format!("n{number}")))
@@ -56,7 +56,7 @@ impl Cluster {
     }
 }
 
-/// As `pgctl member add` does it: the agent's other addresses are not known yet.
+/// Returns the member as `pgctl member add` records it, without the addresses that its agent announces later.
 fn announced(home: &Home) -> Member {
     Member {
         http: String::new(),
@@ -69,7 +69,7 @@ fn request(text: &str) -> RequestId {
     RequestId(text.to_owned())
 }
 
-/// The lease's voters, which follow Raft's.
+/// Waits until the lease's voters, which follow Raft's, equal `expected`.
 async fn voters_become(handle: &ConsensusHandle, expected: &[u64]) {
     let expected: BTreeSet<NodeId> = expected.iter().copied().map(NodeId).collect();
     eventually(&format!("the voters {expected:?}"), || {
@@ -107,7 +107,7 @@ async fn an_unknown_node_is_told_to_be_added_and_joins_once_it_is() {
         "the same request again gives the same number"
     );
 
-    // It is a member like any other: it survives a restart.
+    // Like any other member, the new node survives a restart.
     fourth.kill().await;
     let fourth = home.start(&cluster.members);
     sees_note(&fourth.handle().await, "from the new one").await;
@@ -119,11 +119,11 @@ async fn an_unknown_node_is_told_to_be_added_and_joins_once_it_is() {
 async fn a_second_agent_under_a_name_that_lives_is_refused() {
     let cluster = cluster(3).await;
     let mut double = Home::new("n2");
-    // Configured by the list, it finds another agent at the address of its own name.
+    // With the regular member list, the duplicate finds another agent at the address for its name.
     let mut agent = double.start(&cluster.members);
     agent.says("another agent is running as node \"n2\"").await;
     agent.kill().await;
-    // Configured with its own address as a seed that nobody else knows of.
+    // Now it lists its own address, which no other node knows, as a seed.
     double.wipe();
     let mut seeds = cluster.members.clone();
     seeds[1].peer = double.address.to_string();
@@ -185,7 +185,7 @@ async fn members_leave_one_by_one_the_leader_too_and_the_last_one_stays() {
     let mut cluster = cluster(3).await;
     let leading = cluster.leader().await.node_id();
     let leader_at = usize::try_from(leading.0 - 1).expect("small");
-    // Asked of the leader itself, to go: it hands over first.
+    // A leader that is asked to remove itself transfers leadership first.
     cluster.handles[leader_at]
         .remove_member(request("remove leader"), leading)
         .await
@@ -235,7 +235,7 @@ async fn a_removed_node_that_comes_back_disturbs_nobody() {
     let term_of_peace = cluster.leader().await.node_id();
     let zombie = cluster.homes[at].start(&cluster.members);
     let handle = zombie.handle().await;
-    // It has time for many elections of its own.
+    // Give the removed node time to start many elections.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(!handle.leads());
     assert_eq!(cluster.leader().await.node_id(), term_of_peace);
@@ -292,7 +292,7 @@ async fn a_node_that_was_away_for_long_gets_a_snapshot() {
     cluster.agents.remove(at).kill().await;
     let gone = cluster.handles.remove(at);
     let leader = cluster.leader().await.clone();
-    // More than a snapshot's worth of entries, in parallel so that they share their disk writes.
+    // Write enough entries to trigger a snapshot, concurrently so that they share disk writes.
     let writes = (0..3_000).map(|number| {
         let leader = leader.clone();
         async move {
@@ -322,7 +322,7 @@ async fn a_node_that_was_away_for_long_gets_a_snapshot() {
         "it was sent a snapshot"
     );
     agent.kill().await;
-    // And it starts again from that snapshot.
+    // The node also restarts from that snapshot.
     let agent = cluster.homes[at].start(&cluster.members);
     sees_note(&agent.handle().await, "the last").await;
     agent.kill().await;

@@ -1,4 +1,4 @@
-//! Rubbish on the peer port, from a dialogue that begins as it should: what a broken agent or a broken network sends.
+//! Fuzzes the peer port with corrupted versions of valid requests, as a broken agent or network might send.
 
 use crate::support::*;
 use agent_ports::Consensus;
@@ -14,7 +14,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::Code;
 
-/// Of another cluster: no fault of a few bytes makes it ours, so whatever is decoded changes nothing.
+/// Returns a route to another cluster. Corrupting a few bytes cannot turn it into this cluster's, so no decoded message
+/// has an effect.
 fn elsewhere() -> Option<peer::Route> {
     Some(peer::Route {
         cluster_id: "8b0f7f4e-0000-4000-8000-000000000000".to_owned(),
@@ -36,7 +37,7 @@ fn log_id(term: u64, index: u64) -> peer::LogId {
     peer::LogId { term, node: 2, index }
 }
 
-/// One message of each kind, by the name of its method.
+/// Returns one message of each kind, with its method name.
 fn messages() -> Vec<(&'static str, Vec<u8>)> {
     let command = serde_json::to_vec(&note("forged")).expect("json");
     let entry = peer::Entry {
@@ -107,11 +108,11 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-/// A header field without compression, its name and value short or long.
+/// Encodes an HPACK literal header field without compression.
 fn field(name: &str, value: &str) -> Vec<u8> {
     let mut bytes = vec![0];
     for text in [name, value] {
-        // Both are shorter than the 127 from which a length takes more than a byte.
+        // Both strings are shorter than 127 bytes, so each length fits in one byte.
         bytes.push(u8::try_from(text.len()).expect("short"));
         bytes.extend(text.as_bytes());
     }
@@ -127,7 +128,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A whole call over HTTP/2, put together by hand so that `message` may be no message.
+/// Encodes a complete gRPC call as raw HTTP/2, so that `message` can be invalid.
 fn call(method: &str, message: &[u8]) -> Vec<u8> {
     let path = format!("/pgctl.peer.v1.Peer/{method}");
     let headers: Vec<u8> = [
@@ -158,7 +159,7 @@ async fn send(address: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     let Ok(mut stream) = TcpStream::connect(address).await else {
         return came;
     };
-    // The other side may hang up at any point of it.
+    // The server may close the connection at any point.
     let _ = stream.write_all(bytes).await;
     let mut buffer = [0; 4096];
     while let Ok(Ok(count @ 1..)) =
@@ -179,7 +180,7 @@ async fn mangled_messages_and_frames_leave_the_cluster_at_work() {
     let address = homes[0].address;
     let whole = messages();
     let noise = prop_oneof![
-        // Sound frames around a message that is not.
+        // Valid frames around a corrupt message.
         3 => prop::sample::select(whole.clone())
             .prop_flat_map(|(method, message)| mangled::bytes(&message).prop_map(move |message| call(method, &message))),
         2 => prop::sample::select(whole.clone())
@@ -207,7 +208,7 @@ async fn mangled_messages_and_frames_leave_the_cluster_at_work() {
     agent.kill().await;
 }
 
-/// A vote for the last term there is would keep every later leader out, for ever, since votes are kept on disk.
+/// Votes are persistent, so a vote for the maximum term would prevent all later elections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn numbers_after_which_nothing_can_be_counted_are_refused_and_change_nothing() {
     let mut homes = [Home::new("n1")];

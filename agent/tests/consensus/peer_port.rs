@@ -1,4 +1,4 @@
-//! What does not belong on the peer port: messages for others, and noise.
+//! Tests that the peer port rejects misaddressed messages and garbage.
 
 use crate::support::*;
 use agent_ports::Consensus;
@@ -76,7 +76,7 @@ async fn a_message_of_another_cluster_or_for_another_number_is_refused_and_chang
         };
         assert!(client.forward(request).await.is_err());
     }
-    // For this node, but without what matters.
+    // Correctly addressed, but without required fields.
     let request = peer::VoteRequest {
         route: route(&cluster, 2, 1),
         ..Default::default()
@@ -94,7 +94,7 @@ async fn a_message_of_another_cluster_or_for_another_number_is_refused_and_chang
         client.forward(request).await.expect_err("refused").code(),
         Code::InvalidArgument
     );
-    // Another identity is not taken on.
+    // The node refuses to adopt another identity.
     let hello = client
         .hello(peer::HelloRequest::default())
         .await
@@ -153,7 +153,7 @@ async fn a_pre_vote_changes_nothing_and_a_vote_needs_the_leaders_word_while_it_l
         }),
         leadership_transfer: false,
     };
-    // The leader is heard of, so nobody is given a vote, and the term stays as it is.
+    // While the leader is alive, no vote is granted and the term does not change.
     for _ in 0..3 {
         let reply = client
             .pre_vote(request.clone())
@@ -169,7 +169,7 @@ async fn a_pre_vote_changes_nothing_and_a_vote_needs_the_leaders_word_while_it_l
         assert!(!reply.granted && reply.vote.expect("a vote").term < 1_000);
         assert!(handle.leads());
     }
-    // The leader itself wants it so.
+    // A leadership transfer is exempt.
     let wanted = peer::VoteRequest {
         leadership_transfer: true,
         ..request
@@ -195,7 +195,7 @@ async fn noise_on_the_port_harms_nobody() {
         (0..70_000_u32)
             .map(|number| (number.wrapping_mul(2_654_435_761) >> 13) as u8)
             .collect(),
-        // A true HTTP/2 beginning, then a frame that claims to be as long as a frame can be.
+        // A valid HTTP/2 preface, followed by a frame of the maximum length.
         [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".as_slice(), &[0xff; 200]].concat(),
     ];
     let mut idle = Vec::new();
@@ -205,7 +205,7 @@ async fn noise_on_the_port_harms_nobody() {
             socket
                 .set_read_timeout(Some(Duration::from_millis(300)))
                 .expect("timeout");
-            // The other side may hang up at any point of it.
+            // The server may close the connection at any point.
             drop(socket.write_all(&noise));
             drop(socket.read(&mut [0; 1_000]));
             idle.push(socket);

@@ -1,4 +1,5 @@
-//! Agents' consensus on loopback, several in one process: each with its own state directory, port and gRPC server.
+//! Runs the consensus of several agents in one process over loopback. Each has its own state directory, port and gRPC
+//! server.
 
 use agent_consensus::store::{AppendFile, Directory, OpenError, StateDir};
 use agent_consensus::{
@@ -18,17 +19,17 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_stream::wrappers::TcpListenerStream;
 
-/// Longer than anything here takes on a busy machine.
+/// Longer than any operation takes on a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 static START_ID: AtomicU64 = AtomicU64::new(1);
 
-/// A node's home: it outlives the agent in it.
+/// A node's state directory and address, which outlive its agent.
 pub struct Home {
     pub name: String,
     pub address: SocketAddr,
     dir: tempfile::TempDir,
-    /// Holds the port while no agent does, so that nobody else gets it.
+    /// Reserves the port until the first agent starts.
     port: Option<TcpListener>,
 }
 
@@ -85,12 +86,12 @@ impl Home {
         }
     }
 
-    /// Loses everything that the agent has written.
+    /// Deletes the node's state directory.
     pub fn wipe(&self) {
         std::fs::remove_dir_all(self.state_dir()).expect("remove the state directory");
     }
 
-    /// Starts an agent's consensus here.
+    /// Starts an agent on this node.
     pub fn start(&mut self, members: &[InitialMember]) -> Agent {
         let config = self.config(members);
         self.start_with(config)
@@ -101,7 +102,7 @@ impl Home {
         self.start_room(room)
     }
 
-    /// Starts an agent's consensus whose log lies on `disk`.
+    /// Starts an agent whose Raft log is stored on `disk`.
     pub fn start_on(&mut self, members: &[InitialMember], disk: &FaultyDisk) -> Agent {
         let config = self.config(members);
         let state_dir = open_until_free(|| StateDir::open(&config.state_dir));
@@ -119,7 +120,7 @@ impl Home {
         let service = peer_server(room.rpc());
         let waiting_for = room.waiting_for();
         let (started, handle) = watch::channel(None);
-        // A runtime of its own: when it goes, everything that the agent had under way is gone, as with the process.
+        // Each agent has its own runtime. Dropping it cancels all of the agent's tasks, like a process exit.
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
@@ -154,7 +155,7 @@ fn open_when_free(config: &StartConfig) -> ConsensusRoom {
     open_until_free(|| ConsensusRoom::open(config.clone()))
 }
 
-/// The directory of an agent that was killed is free a moment later, when its writer has noticed.
+/// Retries `open` while the directory is locked. A killed agent releases it only once its writer thread has stopped.
 fn open_until_free<T>(open: impl Fn() -> Result<T, OpenError>) -> T {
     let until = std::time::Instant::now() + PATIENCE;
     loop {
@@ -182,7 +183,7 @@ fn bind_again(address: SocketAddr) -> TcpListener {
     }
 }
 
-/// What ails a disk.
+/// Injects faults into a disk.
 #[derive(Clone, Default)]
 pub struct FaultyDisk(Arc<Mutex<Ailment>>);
 
@@ -255,7 +256,7 @@ impl AppendFile for FaultyFile {
     }
 }
 
-/// One running agent's consensus.
+/// The consensus of one running agent.
 pub struct Agent {
     pub name: String,
     runtime: Option<Runtime>,
@@ -264,7 +265,7 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// The handle, once this agent belongs to a cluster.
+    /// Waits until this agent belongs to a cluster, and returns its handle.
     pub async fn handle(&self) -> ConsensusHandle {
         let mut handle = self.handle.clone();
         let started = tokio::time::timeout(PATIENCE, handle.wait_for(Option::is_some));
@@ -282,7 +283,7 @@ impl Agent {
         self.handle.borrow().is_some()
     }
 
-    /// Waits until the agent says that it waits for something with `part` in it.
+    /// Waits until one of the agent's reasons for waiting contains `part`.
     pub async fn says(&mut self, part: &str) {
         let name = self.name.clone();
         let said = self
@@ -296,13 +297,13 @@ impl Agent {
         }
     }
 
-    /// Ends it in the middle of whatever it does.
+    /// Stops the agent abruptly.
     pub async fn kill(mut self) {
         let runtime = self.runtime.take().expect("running");
         tokio::task::spawn_blocking(move || runtime.shutdown_timeout(PATIENCE))
             .await
             .expect("ends");
-        // A test may still hold a handle, and with it the state directory.
+        // A test may still hold a handle, which keeps the state directory locked.
         let handle = self.handle.borrow().clone();
         if let Some(handle) = handle {
             handle.shutdown().await;
@@ -318,7 +319,7 @@ impl Drop for Agent {
     }
 }
 
-/// Waits until `condition` gives something.
+/// Waits until `condition` returns a value.
 pub async fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let until = Instant::now() + PATIENCE;
     loop {
@@ -330,7 +331,7 @@ pub async fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>)
     }
 }
 
-/// The one among `handles` that leads.
+/// Waits until one of `handles` is the leader, and returns it.
 pub async fn leader<'a>(handles: &'a [&'a ConsensusHandle]) -> &'a ConsensusHandle {
     eventually("a Raft leader", || {
         handles.iter().find(|handle| handle.leads()).copied()
@@ -346,7 +347,7 @@ pub fn note(text: &str) -> Command {
     }
 }
 
-/// Proposes until it is certain that it was done; a note may then be there twice.
+/// Retries a proposal until it is acknowledged. The note may therefore be applied twice.
 pub async fn propose_note(handle: &ConsensusHandle, text: &str) {
     let until = Instant::now() + PATIENCE;
     loop {
@@ -358,7 +359,7 @@ pub async fn propose_note(handle: &ConsensusHandle, text: &str) {
     }
 }
 
-/// The notes in the replicated state, oldest first.
+/// Returns the notes in the replicated state, oldest first.
 pub fn notes(handle: &ConsensusHandle) -> Vec<String> {
     handle
         .state()

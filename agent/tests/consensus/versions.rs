@@ -1,4 +1,4 @@
-//! Agents of two feature levels: who is too old for a cluster says so, and is not let in.
+//! Tests agents of different feature levels. An agent that is too old for a cluster reports that, and may not join.
 
 use crate::support::*;
 use agent_consensus::ConsensusRoom;
@@ -10,7 +10,7 @@ use proto::peer::peer_client::PeerClient;
 use std::time::Duration;
 use tonic::Code;
 
-/// As JSON, for a newer one may have fields that are not known here.
+/// Builds the command as JSON, because a newer agent may send fields that this version does not know.
 fn raise_to(level: u64) -> serde_json::Value {
     serde_json::json!({ "do": "raise-level", "level": level, "at": 7, "unheard_of": 1 })
 }
@@ -59,7 +59,7 @@ async fn an_agent_that_its_leader_has_left_behind_ends_and_says_what_to_install(
             .map(PeerClient::new)
             .expect("connects");
 
-        // Somebody who does not lead says what he likes.
+        // A message from a node that is not the leader has no such effect.
         let mut stray = append(handle.cluster_id(), &command);
         stray.vote = Some(peer::Vote::default());
         let refusal = client.append_entries(stray).await.expect_err("refused");
@@ -83,7 +83,7 @@ async fn what_a_newer_agent_has_left_on_the_disk_is_no_damage() {
     let agent = homes[0].start(&members);
     let handle = agent.handle().await;
     let raise: Command = serde_json::from_value(raise_to(FEATURE_LEVEL + 1)).expect("a command");
-    // As the newer agent itself would.
+    // Write the entry as a newer agent would.
     handle
         .propose(raise, Duration::from_secs(5))
         .await
@@ -122,7 +122,7 @@ async fn an_agent_that_is_too_old_for_the_cluster_is_refused_with_that_reason() 
         member: serde_json::to_vec(&homes[1].member()).expect("plain data"),
         start_id: 5,
         passed_on: false,
-        // As agents of commit 0b0d566 send it, which do not know the field.
+        // Agents of commit 0b0d566 do not know this field, so it has its default.
         feature_level: 0,
     };
     let mut ask = async |request| client.join(request).await.expect("answered").into_inner().answer;

@@ -1,4 +1,4 @@
-//! A simulated node's disk: it survives crashes, may be slow, and may tear the last write.
+//! A simulated node's disk. It survives crashes, but may tear the last write.
 
 use super::random::Random;
 use agent_consensus::store::{AppendFile, Directory, LOG_FILE};
@@ -12,12 +12,12 @@ pub struct SimDisk(Arc<Mutex<Contents>>);
 #[derive(Default)]
 struct Contents {
     files: BTreeMap<String, Vec<u8>>,
-    /// Where the last record of the log begins.
+    /// The offset of the log's last record.
     last_record: usize,
 }
 
 impl SimDisk {
-    /// What a crash does: half of the time, the beginning of a write that nobody was told of is left behind.
+    /// Simulates a crash. Half of the time, it leaves the beginning of an unacknowledged write behind.
     pub fn crash(&self, random: &mut Random) {
         let mut contents = self.0.lock().expect("no panic");
         let from = contents.last_record;
@@ -31,7 +31,7 @@ impl SimDisk {
         }
     }
 
-    /// What no disk may do: the last record is gone, though it was acknowledged.
+    /// Drops the last record although it was acknowledged, which a correct disk never does.
     pub fn forget(&self) {
         let mut contents = self.0.lock().expect("no panic");
         let from = contents.last_record;

@@ -1,4 +1,4 @@
-//! A simulated network: late, lossy, and cut in one direction or both.
+//! A simulated network with delays, message loss, and links that are cut in one or both directions.
 
 use super::random::Random;
 use super::runtime::{SimRaft, SimTypes};
@@ -23,13 +23,13 @@ pub struct SimNetwork(Arc<Mutex<Links>>);
 
 pub struct Links {
     pub nodes: BTreeMap<u64, SimRaft>,
-    /// From, to.
+    /// The cut links, as (from, to).
     pub cut: BTreeSet<(u64, u64)>,
-    /// Of a hundred messages.
+    /// The percentage of messages that are lost.
     pub lost_percent: u64,
     random: Random,
     start: Instant,
-    /// A hash of every message that came through, with its time.
+    /// A hash of every delivered message and its time.
     pub trace: u64,
     pub snapshots: usize,
 }
@@ -51,7 +51,7 @@ impl SimNetwork {
         use_links(&mut self.0.lock().expect("no panic"))
     }
 
-    /// How long a message from one to the other is under way; `None` if it is lost.
+    /// Draws the delay of a message, or returns `None` if the message is lost.
     fn passage(&self, from: u64, to: u64, kind: u64) -> Option<Duration> {
         self.with(|links| {
             let delay = if links.random.chance(3) {
@@ -89,7 +89,7 @@ impl RaftNetworkFactory<SimTypes> for SimLink {
     }
 }
 
-/// The way from one node to another.
+/// The link from one node to another.
 #[derive(Clone)]
 pub struct SimLink {
     pub network: SimNetwork,
@@ -98,7 +98,7 @@ pub struct SimLink {
 }
 
 impl SimLink {
-    /// Sends a message, has it handled, and brings the answer back, or runs into the deadline.
+    /// Delivers a request to its handler and returns the reply, or times out.
     async fn call<T, F: Future<Output = Option<T>>>(
         &self,
         action: RPCTypes,

@@ -1,4 +1,4 @@
-//! Random choices that follow from the seed.
+//! A seeded random number generator.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// From zero to `below`, which is not zero, without it.
+    /// Returns a number in `0..below`. `below` must not be zero.
     pub fn below(&mut self, below: u64) -> u64 {
         self.next() % below
     }

@@ -1,5 +1,5 @@
-//! The runtime of simulated nodes: tokio on one thread with paused time, seeded randomness, and tasks that belong to a
-//! node, so that a crash of the node ends them all.
+//! The runtime of simulated nodes: single-threaded tokio with paused time and seeded randomness. Each task belongs to a
+//! node, so that a crash of the node aborts all of its tasks.
 
 use super::watch::SimWatch;
 use agent_consensus::types::{Answer, Entry, LeaderId, Payload, Proposal, RaftNode, RaftTypes, Vote};
@@ -12,7 +12,7 @@ use tokio::task::AbortHandle;
 
 type Seeded = DeterministicRng<<RaftTypes as RaftTypeConfig>::AsyncRuntime>;
 
-/// What [`RaftTypes`] is, in simulated time.
+/// A Raft instance configured like [`RaftTypes`], but in simulated time.
 pub type SimRaft = openraft::Raft<SimTypes, agent_consensus::StateMachine>;
 
 openraft::declare_raft_types!(
@@ -29,7 +29,7 @@ openraft::declare_raft_types!(
         AsyncRuntime = SimRuntime,
 );
 
-/// The tasks of one life of a node.
+/// The tasks of one incarnation of a node.
 #[derive(Clone, Default)]
 pub struct Tasks(Arc<Mutex<Vec<AbortHandle>>>);
 
@@ -38,12 +38,12 @@ tokio::task_local! {
 }
 
 impl Tasks {
-    /// Runs `future` so that every task that it spawns belongs to these.
+    /// Runs `future` so that every task that it spawns is added to this set.
     pub async fn own<F: Future>(&self, future: F) -> F::Output {
         OWNER.scope(self.clone(), future).await
     }
 
-    /// Ends all of them where they stand.
+    /// Aborts all tasks in this set.
     pub fn crash(&self) {
         for task in self.0.lock().expect("no panic").drain(..) {
             task.abort();

@@ -1,4 +1,4 @@
-//! A watch channel that wakes its waiters in the order in which they came.
+//! A watch channel that wakes its waiters in FIFO order, which keeps the simulation deterministic.
 
 use openraft::rt::{
     OptionalSend, OptionalSync, RecvError, Watch, WatchReceiver, WatchSender, watch::SendError,
@@ -84,7 +84,7 @@ impl Watch for SimWatch {
 
 impl<T: OptionalSend + OptionalSync> WatchSender<SimWatch, T> for SimSender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
-        // Nobody may be listening; the simulation does not need to know.
+        // Unlike a real channel, this succeeds without receivers. The simulation does not depend on that error.
         *self.0.value.write().expect("no panic") = value;
         self.0.changed(|state| state.version += 1);
         Ok(())

@@ -1,4 +1,4 @@
-//! One simulated group, what befalls it, and what must hold all the same.
+//! A simulated Raft group, the faults injected into it, and its invariants.
 
 use super::disk::SimDisk;
 use super::network::{SimLink, SimNetwork};
@@ -18,13 +18,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// What a run is like.
+/// The parameters of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Plan {
     pub nodes: u64,
-    /// How long things go wrong.
+    /// How long faults are injected.
     pub trouble: Duration,
-    /// Crashed disks lose their last acknowledged record: a fault that must be noticed.
+    /// Crashed disks lose their last acknowledged record. The checks must detect this.
     pub forgetful_disks: bool,
 }
 
@@ -38,21 +38,21 @@ impl Default for Plan {
     }
 }
 
-/// What came of it.
+/// The result of a run.
 #[derive(Debug, Default)]
 pub struct Outcome {
     pub seed: u64,
     pub violations: Vec<String>,
     pub acknowledged: usize,
     pub crashes: usize,
-    /// Leaders of different terms that were seen.
+    /// The number of distinct leaderships observed.
     pub leaders: usize,
     pub snapshots: usize,
     /// A hash of all messages and their times.
     pub trace: u64,
 }
 
-/// Longer than any group needs to come back once nothing is wrong any more.
+/// Longer than any group needs to recover after the last fault.
 const HEALING: Duration = Duration::from_secs(30);
 
 /// Runs one seed on this thread.
@@ -81,7 +81,7 @@ struct World {
     acknowledged: Arc<Mutex<BTreeSet<String>>>,
     proposals: u64,
     leaders: BTreeMap<LeaderIdKey, u64>,
-    /// The state after each index, as whichever node showed it first.
+    /// The state after each log index, with the node on which it was first observed.
     states: BTreeMap<u64, (u64, Arc<ClusterState>)>,
     outcome: Outcome,
 }
@@ -220,7 +220,7 @@ impl World {
                 true => self.crash(node),
                 false => self.start(node).await,
             },
-            // All at once, now and then.
+            // Occasionally, all nodes crash at once.
             3 if self.random.chance(30) => {
                 for node in 1..=self.plan.nodes {
                     self.crash(node);
@@ -254,7 +254,7 @@ impl World {
         }
     }
 
-    /// A client somewhere proposes something.
+    /// Submits a proposal to a random running node.
     fn propose(&mut self) {
         if self.proposals >= 450 || self.running.is_empty() {
             return;
@@ -278,7 +278,7 @@ impl World {
         });
     }
 
-    /// What must hold at every moment.
+    /// Checks the invariants that must hold at all times.
     fn look(&mut self) {
         let mut found = Vec::new();
         for (node, running) in &self.running {
@@ -315,7 +315,7 @@ impl World {
         }
     }
 
-    /// Nothing is wrong any more: the group must come back, with everything that it had acknowledged.
+    /// Ends all faults, and checks that the group recovers with every acknowledged entry.
     async fn heal(&mut self) {
         if !self.outcome.violations.is_empty() {
             return;
@@ -344,7 +344,7 @@ impl World {
         self.violation(format!("the group has not come back: {missing}"));
     }
 
-    /// Whether all nodes have all that was acknowledged, and something was acknowledged lately.
+    /// Returns why the group has not recovered: it has no leader, or a node lacks an acknowledged entry.
     fn what_is_missing(&self) -> Option<String> {
         let acknowledged = self.acknowledged.lock().expect("no panic");
         if !self.running.values().any(|running| running.raft.is_leader()) {
@@ -374,7 +374,7 @@ impl World {
     }
 }
 
-/// The types of the simulation are those of the agent, but for the runtime.
+/// Asserts at compile time that the simulation uses the agent's Raft types, except for the runtime.
 const _: fn() = || {
     fn of_this_house<C: agent_consensus::types::HouseTypes>() {}
     of_this_house::<SimTypes>();

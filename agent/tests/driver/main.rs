@@ -1,5 +1,5 @@
-//! The driver over real servers, a real lease and real calls between agents; only the consensus is replaced by a log
-//! that all nodes share, so that these tests are about what follows from a decision and not about how it is agreed on.
+//! Tests the driver with real servers, a real lease and real calls between agents. Only Raft is replaced, by a log that
+//! all nodes share, so these tests cover the effects of decisions rather than consensus.
 
 mod nodes;
 mod noise;
@@ -19,7 +19,7 @@ async fn a_cluster_is_created_loses_its_primary_and_switches_over() {
     wait("a primary with both standbys in sync", || nodes.settled(2)).await;
     let first = nodes.log.state().holder.expect("a holder");
 
-    // The server is killed, its agent lives: another takes over, and the old one comes back as a standby.
+    // Kill the server but not its agent. Another node takes over, and the old primary rejoins as a standby.
     let epoch = nodes.log.state().epoch;
     nodes.kill_postmaster(first);
     wait("another primary", || {
@@ -33,7 +33,7 @@ async fn a_cluster_is_created_loses_its_primary_and_switches_over() {
     noise::changes_nothing(&nodes).await;
     wait("all still in sync", || nodes.settled(2)).await;
 
-    // Back, on purpose.
+    // Switch back to the first node.
     let request = RequestId("switch".to_owned());
     let start = Command::StartSwitchover {
         request,

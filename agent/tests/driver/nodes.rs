@@ -1,4 +1,4 @@
-//! Several nodes in one process, each with a server of its own.
+//! Runs several nodes in one process, each with its own PostgreSQL server.
 
 use crate::shared_log::{Seat, SharedLog};
 use agent::driver::coordinator::Coordinator;
@@ -26,7 +26,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 
 const DEADLINE: Duration = Duration::from_secs(90);
 
-/// Waits for a condition, and says which one did not come.
+/// Waits until `condition` holds. Panics with `what` on timeout.
 pub async fn wait(what: &str, condition: impl Fn() -> bool) {
     let started = Instant::now();
     while !condition() {
@@ -38,18 +38,18 @@ pub async fn wait(what: &str, condition: impl Fn() -> bool) {
     }
 }
 
-/// Nodes numbered from 1; the last one leads the log.
+/// A cluster of nodes numbered from 1. The last one is the Raft leader.
 pub struct Nodes {
     pub log: SharedLog,
     nodes: BTreeMap<NodeId, (Arc<Node>, Instance)>,
     stop: watch::Sender<bool>,
-    /// The loops that start servers again.
+    /// The node loops, which would restart stopped servers.
     loops: Vec<JoinHandle<()>>,
     dir: tempfile::TempDir,
 }
 
 impl Nodes {
-    /// Starts them; `None`, and a line that says so, where no PostgreSQL is installed.
+    /// Starts `count` nodes. If PostgreSQL is not installed, reports a skip and returns `None`.
     pub async fn start(count: u64) -> Option<Nodes> {
         let Some(bin_dir) = bin_dir() else {
             test_support::skip("postgresql", "no PostgreSQL binaries were found");
@@ -135,7 +135,7 @@ impl Nodes {
         self.nodes.keys().copied()
     }
 
-    /// The node's server, as it was last seen.
+    /// Returns the last observed state of the node's server.
     pub fn server(&self, id: NodeId) -> Option<Server> {
         self.nodes[&id]
             .0
@@ -145,19 +145,19 @@ impl Nodes {
             .map(|(_, pg)| pg.server.clone())
     }
 
-    /// What the leader's coordinator knows of a node.
+    /// Returns the leader's latest report of a node.
     pub fn report(&self, id: NodeId) -> Option<NodeReport> {
         let leader = &self.nodes.last_key_value()?.1.0;
         let view = leader.reports.view();
         view.reports.get(&id).map(|(_, report)| (**report).clone())
     }
 
-    /// Where its agent listens.
+    /// Returns the peer address of the node's agent.
     pub fn address(&self, id: NodeId) -> String {
         self.log.state().members[&id].peer.clone()
     }
 
-    /// The gate is open, the synchronous set is settled, and it has so many members.
+    /// Returns whether the primary accepts writes and has a settled synchronous set of `members` standbys.
     pub fn settled(&self, members: usize) -> bool {
         let state = self.log.state();
         state
@@ -175,7 +175,7 @@ impl Nodes {
             .expect("killed");
     }
 
-    /// Ends the loops, then the servers.
+    /// Stops the node loops, and then kills the servers.
     pub async fn stop(&mut self) {
         self.stop.send_replace(true);
         for running in self.loops.drain(..) {
@@ -308,7 +308,7 @@ fn free_port() -> u16 {
         .port()
 }
 
-/// A port whose UDP twin is free, too.
+/// Binds a TCP port whose UDP counterpart is also free.
 fn peer_port() -> (TcpListener, SocketAddr) {
     loop {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");

@@ -1,4 +1,4 @@
-//! Rubbish from agents that are none: reports, receipts and fence orders that were mangled on the way.
+//! Fuzzes the supervision service with corrupted reports, receipts and fence requests from a non-member.
 
 use crate::nodes::Nodes;
 use agent_core::ids::NodeId;
@@ -10,11 +10,11 @@ use proto::supervision::{
     BoundRequest, Envelope, ExplainRequest, FenceRequest, ReleaseRequest, ReportRequest,
 };
 
-/// No member has it.
+/// A node ID that no member has.
 const STRANGER: u64 = 99;
 const CASES: u32 = 300;
 
-/// A report and a receipt as they are, for faults to strike.
+/// Returns valid payloads to corrupt, including a report and a receipt.
 fn payloads(nodes: &Nodes) -> Vec<Vec<u8>> {
     let holder = nodes.log.state().holder.expect("a holder");
     let report = nodes.report(holder).expect("it has reported");
@@ -40,7 +40,7 @@ fn envelope(cluster_id: &str, to: NodeId) -> impl Strategy<Value = Option<Envelo
     prop::sample::select(vec![None, Some(elsewhere), Some(nobody), Some(right)])
 }
 
-/// Sends it all, and finds every node as it was: nothing that a stranger says is believed, nothing ends an agent.
+/// Sends corrupted requests to every node, and asserts that no agent crashes and the primary does not change.
 pub async fn changes_nothing(nodes: &Nodes) {
     let before = nodes.log.state();
     let payloads = payloads(nodes);
@@ -62,7 +62,7 @@ pub async fn changes_nothing(nodes: &Nodes) {
             .boxed();
         for _ in 0..mangled::cases(CASES).cases / 3 {
             let (envelope, bytes, number, which) = drawn(&case);
-            // A release to a new epoch would be believed: the epoch decides, not who asks. This one is over.
+            // A release request for a new epoch would be honored whatever its sender, so use a past epoch.
             let over = number % before.epoch.0.max(1);
             let known = envelope.is_some();
             let outcome = match which {

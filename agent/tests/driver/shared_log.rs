@@ -1,4 +1,4 @@
-//! A consensus that always agrees: one state that all nodes share.
+//! A fake consensus in which all nodes share one state.
 
 use agent_core::cluster::{Applied, ClusterState, Command, Member};
 use agent_core::ids::{NodeId, RequestId};
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The log.
+/// The state that all nodes share.
 #[derive(Clone)]
 pub struct SharedLog {
     state: Arc<watch::Sender<Arc<ClusterState>>>,
@@ -33,7 +33,7 @@ impl SharedLog {
     }
 }
 
-/// One node's end of it.
+/// One node's handle to the shared log.
 pub struct Seat {
     pub node: NodeId,
     pub leader: NodeId,

@@ -1,4 +1,4 @@
-//! The agent is frozen, or dies: no answer may come later than the last deadline that it had.
+//! Tests that no reply leaves the server after the last deadline if the agent freezes or dies.
 
 use crate::network::{Client, echo, from_now, gate, in_own_network, place, wait_until};
 use crate::renewer::Renewer;
@@ -26,7 +26,7 @@ fn a_frozen_agent_s_server_stops_answering_before_the_lease_ends() {
         let last = loop {
             let before = clock::read();
             match client.ask("busy") {
-                // The answer left the server before this moment.
+                // The request was sent after `before`, so its reply is later too.
                 Ok(_) => assert!(
                     !before.any_reached(deadline),
                     "an answer to what was asked after the deadline"
@@ -52,18 +52,19 @@ fn a_frozen_agent_s_server_stops_answering_before_the_lease_ends() {
     });
 }
 
-/// Wherever the process is held: between its clock and the kernel, between the two messages, inside a call. One that sets
-/// a timer from "now" and opens at once lets clients in again when it wakes up.
+/// The process may be stopped anywhere: between reading the clock and calling the kernel, between the two messages, or
+/// inside a call. A naive implementation that sets a relative timer and opens immediately would admit clients again
+/// when it resumes.
 #[test]
 fn an_agent_that_wakes_up_in_the_middle_of_a_renewal_opens_nothing() {
     in_own_network("an_agent_that_wakes_up", || {
         let server = echo("127.0.0.1:0");
         for round in 0..30_u64 {
-            // Renewing without a pause, so that it is nearly always in the middle of it.
+            // Renew without a pause, so that the freeze nearly always interrupts a renewal.
             let renewer = Renewer::start(server, 80, 0);
             std::thread::sleep(Duration::from_micros(5_000 + 337 * round));
             renewer.freeze();
-            // Also one that it had worked out and not told yet.
+            // This also covers a deadline that the process has computed but not printed yet.
             let deadline = from_now(80);
             wait_until("the deadline", || clock::read().all_reached(deadline));
             renewer.thaw();
@@ -81,7 +82,7 @@ fn an_agent_that_wakes_up_in_the_middle_of_a_renewal_opens_nothing() {
     });
 }
 
-/// Clocks that hold the caller up after the reading that `at` names, for longer than the lease.
+/// Returns a clock that stalls its caller for longer than the lease after reading number `at`.
 fn held_up_after(at: u32) -> Box<dyn Fn() -> ClockReading + Send> {
     let readings = AtomicU32::new(0);
     Box::new(move || {
@@ -113,7 +114,7 @@ fn a_renewal_that_is_held_up_before_it_is_put_in_force_finds_its_timer_run_out()
         gate.close().expect("shut");
         gate.open_until(from_now(300)).expect("it cannot know");
         assert_shut(server);
-        // It is not broken by that.
+        // The filter still works afterward.
         gate.open_until(from_now(60_000)).expect("a new lease");
         assert_open(server);
     });

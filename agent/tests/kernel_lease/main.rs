@@ -1,5 +1,5 @@
-//! The kernel lease against the real kernel: what clients of a server see while its gate is unarmed, open, or shut, and
-//! when its agent is frozen, dies, or comes back.
+//! Tests the kernel lease against the real kernel. Checks what clients see while the packet filter is unarmed, open or
+//! closed, and when the agent freezes, dies or restarts.
 
 mod freezes;
 mod network;
@@ -14,13 +14,13 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// Why a client got no answer.
+/// Returns the kind of error with which a client was rejected.
 #[track_caller]
 fn refusal<T: std::fmt::Debug>(outcome: io::Result<T>) -> ErrorKind {
     outcome.expect_err("the gate should be shut").kind()
 }
 
-/// A new client is refused at once, not left to wait.
+/// Asserts that a new connection is refused immediately instead of timing out.
 #[track_caller]
 fn assert_shut(server: SocketAddr) {
     assert_eq!(refusal(Client::visit(server)), ErrorKind::ConnectionRefused);
@@ -80,7 +80,7 @@ fn a_client_that_waits_for_its_answer_when_the_timer_ends_is_reset_and_gets_no_p
         let server = echo("0.0.0.0:0");
         let server = SocketAddr::from(([127, 0, 0, 1], server.port()));
         let mut gate = gate(SocketAddr::from(([0, 0, 0, 0], server.port())));
-        // One answer in one packet, and one in many.
+        // Test a reply that fits in one packet, and one that needs many.
         for length in [10, 1_000_000] {
             gate.open_until(from_now(1_500)).expect("open");
             let mut client = Client::connect(server).expect("let through");
@@ -91,7 +91,7 @@ fn a_client_that_waits_for_its_answer_when_the_timer_ends_is_reset_and_gets_no_p
             assert_eq!(refusal(client.answer()), ErrorKind::ConnectionReset);
             assert!(
                 asked.elapsed() < PATIENCE,
-                "it was told, and did not give up waiting"
+                "the client timed out instead of being reset"
             );
         }
     });
@@ -106,14 +106,14 @@ fn renewals_keep_busy_connections_through_many_timers_and_without_them_the_last_
         let mut deadline = from_now(lease);
         gate.open_until(deadline).expect("open");
         let mut client = Client::connect(server).expect("let through");
-        // Far more often than in life, to find any moment in which neither timer lets through.
+        // Renew far more often than in production, to expose any gap between two timers.
         let until = Instant::now() + Duration::from_millis(2 * lease);
         let (mut answers, mut timers) = (0, 0);
         while Instant::now() < until {
             let next = from_now(lease);
             match gate.open_until(next) {
                 Ok(()) => deadline = next,
-                // On a busy machine one may fail; the timer before it goes on.
+                // A renewal may fail on a busy machine. The previous timer then stays in effect.
                 Err(error) => assert_eq!(error, KernelLeaseError::TooSlow),
             }
             timers += 1;
@@ -187,7 +187,7 @@ fn somebody_who_flushes_all_rules_does_not_open_the_gate() {
         let table = place(server).table().to_owned();
         assert!(!nft(&["delete", "table", "inet", &table]).status.success());
         assert_shut(server);
-        // An operator can read it, and remove it once its agent has ended.
+        // An operator can list the table, and delete it once its agent has exited.
         let shown = nft(&["list", "table", "inet", &table]).stdout;
         let shown = String::from_utf8_lossy(&shown);
         for part in [

@@ -1,4 +1,4 @@
-//! A network namespace for each test, with a server in it that answers each line, and clients.
+//! Gives each test its own network namespace, with a line echo server and clients.
 
 use agent::lease::clock;
 use agent_core::time::ClockReading;
@@ -10,11 +10,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// Longer than anything takes that works; only how long a failing test hangs depends on it.
+/// Longer than any successful operation takes. It only limits how long a failing test hangs.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Runs a test on a thread with a network of its own, which goes with the thread. Where that is not permitted, the test
-/// says so and does nothing.
+/// Runs a test on a thread with its own network namespace, which disappears with the thread. Skips the test if
+/// namespaces are not permitted.
 pub fn in_own_network(name: &str, test: impl FnOnce() + Send) {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
@@ -39,7 +39,7 @@ pub fn from_now(milliseconds: u64) -> ClockReading {
     clock::read().plus(Duration::from_millis(milliseconds))
 }
 
-/// The gate of a server at `address`, unarmed.
+/// Attaches the packet filter for a server at `address`.
 pub fn gate(address: SocketAddr) -> Gate {
     Gate::attach(place(address), Box::new(clock::read)).expect("nf_tables in a namespace of its own")
 }
@@ -48,7 +48,7 @@ pub fn place(address: SocketAddr) -> Place {
     Place::new(address, Path::new("/var/lib/pgctl"))
 }
 
-/// Starts a server that answers each line with the same line. It ends with the test's process.
+/// Starts a server that echoes each line. It runs until the test process exits.
 pub fn echo(address: &str) -> SocketAddr {
     let listener = TcpListener::bind(address).expect("a free port");
     let address = listener.local_addr().expect("bound");
@@ -59,7 +59,7 @@ pub fn echo(address: &str) -> SocketAddr {
                 let mut reader = BufReader::new(&stream);
                 let mut line = String::new();
                 while reader.read_line(&mut line).is_ok_and(|length| length > 0) {
-                    // `later N ...` is answered after so many milliseconds, as a commit that waits is.
+                    // `later N ...` is echoed after N milliseconds, like a commit that waits.
                     if let Some(rest) = line.strip_prefix("later ") {
                         let after = rest.split_whitespace().next().and_then(|n| n.parse().ok());
                         let after = after.expect("milliseconds");
@@ -91,7 +91,7 @@ impl Client {
         })
     }
 
-    /// Connects and asks once.
+    /// Connects, sends one line and returns the reply.
     pub fn visit(address: SocketAddr) -> io::Result<String> {
         Client::connect(address)?.ask("hello")
     }
@@ -114,7 +114,7 @@ impl Client {
     }
 }
 
-/// Waits for a condition.
+/// Waits until `met` returns true.
 pub fn wait_until(what: &str, met: impl Fn() -> bool) {
     let began = std::time::Instant::now();
     while !met() {

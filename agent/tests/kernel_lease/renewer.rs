@@ -1,4 +1,4 @@
-//! An agent's lease thread as a process of its own, to be frozen and killed.
+//! Runs an agent's lease renewals in a separate process, which tests can freeze and kill.
 
 use crate::network::{from_now, gate};
 use agent::lease::clock;
@@ -16,8 +16,8 @@ const ADDRESS: &str = "PGCTL_TEST_RENEWER_ADDRESS";
 const LEASE: &str = "PGCTL_TEST_RENEWER_LEASE_MS";
 const PAUSE: &str = "PGCTL_TEST_RENEWER_PAUSE_MS";
 
-/// What the process runs: as the holder of a lease whose every renewal is acknowledged at once, it opens the gate, tells
-/// each deadline before it asks for it, and stops for good once one has passed.
+/// The child process. It acts as a lease holder whose renewals are acknowledged immediately: it prints each deadline,
+/// then opens the filter until that deadline. It stops renewing once a deadline has passed.
 #[test]
 #[ignore = "a process that other tests start"]
 fn renewing_process() {
@@ -40,7 +40,7 @@ fn renewing_process() {
         deadline = next;
     }
     writeln!(out, "\nover").expect("the test listens");
-    // The gate stays as it is, until the test ends this process.
+    // Leave the filter as it is until the test kills this process.
     std::thread::sleep(Duration::from_secs(600));
 }
 
@@ -56,7 +56,7 @@ struct Heard {
 }
 
 impl Renewer {
-    /// Starts the process in the network of the calling thread, and waits for its first renewal.
+    /// Starts the process in the calling thread's network namespace, and waits for its first renewal.
     pub fn start(server: SocketAddr, lease_ms: u64, pause_ms: u64) -> Renewer {
         let mut process = Command::new(std::env::current_exe().expect("this test's program"))
             .args(["--exact", "renewer::renewing_process", "--ignored", "--nocapture"])
@@ -93,19 +93,19 @@ impl Renewer {
         *self.heard.lock().expect("no panic")
     }
 
-    /// The last deadline that it may have asked for. To be asked of a process that is frozen or dead.
+    /// Returns the last deadline that the process may have requested. The process must be frozen or dead.
     pub fn last_deadline(&self) -> ClockReading {
-        // What it wrote last is still on its way through the pipe.
+        // Its last line may still be in the pipe.
         std::thread::sleep(Duration::from_millis(20));
         self.heard().until.expect("it began")
     }
 
-    /// Whether it has found that its lease is over.
+    /// Returns whether the process has noticed that its lease expired.
     pub fn is_over(&self) -> bool {
         self.heard().over
     }
 
-    /// Returns when all of its threads stand still, which may be long after the signal on a busy machine.
+    /// Sends SIGSTOP and waits until all threads have stopped, which can take long on a busy machine.
     pub fn freeze(&self) {
         let process = Pid::from_raw(self.process.id() as i32);
         kill(process, Signal::SIGSTOP).expect("it runs");
@@ -117,7 +117,7 @@ impl Renewer {
         kill(Pid::from_raw(self.process.id() as i32), Signal::SIGCONT).expect("it is frozen");
     }
 
-    /// Ends it as `kill -9` does.
+    /// Kills the process with SIGKILL.
     pub fn end(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();

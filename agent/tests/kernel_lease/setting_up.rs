@@ -1,4 +1,4 @@
-//! From the configuration to a gate that runs on a thread of its own.
+//! Tests kernel lease setup, from the configured policy to the filter's worker thread.
 
 use crate::network::{Client, echo, from_now, gate, in_own_network, place};
 use crate::{assert_open, assert_shut, refusal};
@@ -44,7 +44,7 @@ fn the_thread_carries_out_what_the_lease_wants() {
         assert_eq!(refusal(client.ask("over")), ErrorKind::ConnectionReset);
         assert_shut(server);
 
-        // A renewal that comes too late for its own deadline is given up, and nobody waits for it for ever.
+        // A renewal that misses its own deadline is abandoned, and the caller does not wait forever.
         let late = ordered(&lease, 1, Wanted::OpenUntil(from_now(0)));
         assert_eq!(
             (late.state, late.trouble),
@@ -55,7 +55,7 @@ fn the_thread_carries_out_what_the_lease_wants() {
         assert_eq!(ordered(&lease, 1, Wanted::Unarmed).trouble, None);
         assert_open(server);
 
-        // Granted again. The receipt of the epoch before, were it repeated, must not disarm a new primary.
+        // After a new grant, a repeated receipt of the previous epoch must not disarm the new primary's filter.
         assert_eq!(ordered(&lease, 2, Wanted::Closed).state, Wanted::Closed);
         assert_eq!(ordered(&lease, 1, Wanted::Unarmed).state, Wanted::Closed);
         assert_shut(server);

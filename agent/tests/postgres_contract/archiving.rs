@@ -1,11 +1,11 @@
-//! What a server is told about its WAL, and a copy of it while nothing can be archived.
+//! Tests a server's archive settings, and base backups while archiving fails.
 
 use crate::bench::{Node, PATIENCE, conf, on_each_version};
 use agent_core::pg::TimelineId;
 use agent_ports::{ArchiveStream, BackupSource, WalCommands};
 use std::time::Duration;
 
-/// An archiver that never succeeds.
+/// Returns WAL commands that always fail.
 fn in_vain() -> Option<WalCommands> {
     Some(WalCommands {
         push: "false".to_owned(),
@@ -44,12 +44,13 @@ fn a_copy_does_not_wait_for_an_archiver_that_never_succeeds() {
             assert_eq!(node.value("SHOW summarize_wal").await, "off");
         }
         let streamed = BackupSource::stream(&node.pg, None).await.unwrap();
-        // As servers before 15 are copied.
+        // Servers before version 15 are copied with `pg_basebackup`.
         let by_program = node.pg.copy_by_program(None, ()).unwrap();
         for (way, stream) in [("streamed", streamed), ("by program", by_program)] {
             let copied = tokio::time::timeout(PATIENCE, whole(stream)).await;
             let archive = copied.expect("it waits for the archiver");
-            // A server that is started without it takes the copy for a whole database and loses what came after its checkpoint.
+            // Without `backup_label`, a server would treat the copy as consistent and lose the changes after its
+            // checkpoint.
             for name in ["backup_label", "backup_manifest", "global/pg_control"] {
                 let there = archive
                     .windows(name.len())

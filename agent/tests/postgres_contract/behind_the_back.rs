@@ -1,4 +1,4 @@
-//! What people do to the server without telling its agent.
+//! Tests changes that administrators make to the server outside of the agent.
 
 use crate::bench::{Node, PATIENCE, conf, credentials, on_each_version};
 use agent_core::ids::Epoch;
@@ -6,7 +6,7 @@ use agent_core::view::{PgObservation, Server};
 use agent_postgres::{Instance, ServerConf, StopMode};
 use std::time::Instant;
 
-/// Another agent of the same node: it knows nothing of the server but what it finds.
+/// Opens the node as a restarted agent would, without any knowledge of the server.
 fn next_agent(node: &Node) -> Instance {
     Instance::open(node.config.clone(), credentials()).unwrap()
 }
@@ -17,7 +17,7 @@ async fn until_up(pg: &Instance, conf: &ServerConf) -> PgObservation {
         let seen = pg.observe().await;
         match seen.server {
             Server::Primary(_) | Server::Standby(_) => return seen,
-            // As the driver does: a server that ended is started again.
+            // Like the driver, restart a server that has exited.
             Server::Down => drop(pg.start(conf).await),
             _ => {}
         }
@@ -45,10 +45,10 @@ fn what_the_server_refuses_keeps_nothing_else_from_taking_effect() {
         node.config.hba = vec![
             "hots all all all trust".to_owned(),
             "host all all 127.0.0.0/8 trust".to_owned(),
-            // The server warns of it as long as `ssl` is off.
+            // The server only warns about this line while `ssl` is off.
             "hostssl all all 10.0.0.0/8 scram-sha-256".to_owned(),
         ];
-        // An admin's own line, below a comment in his editor's encoding.
+        // Add an administrator's misspelled setting, below a comment that is not UTF-8.
         let main = node.config.data_dir.join("postgresql.conf");
         let mut text = std::fs::read(&main).unwrap();
         text.splice(
@@ -86,7 +86,7 @@ fn what_the_server_refuses_keeps_nothing_else_from_taking_effect() {
             );
         }
 
-        // A wrong value and a wrong rule keep a server from starting.
+        // An invalid value or `pg_hba.conf` entry would keep the server from starting.
         agent.stop(StopMode::Fast, PATIENCE).await.unwrap();
         agent.wait_exit(PATIENCE).await.unwrap();
         let agent = next_agent(&node);
@@ -122,7 +122,7 @@ fn settings_of_roles_and_databases_do_not_reach_the_agent() {
         assert!(matches!(seen.server, Server::Primary(view) if !view.read_only));
         agent.write_epoch_row(Epoch(3), PATIENCE).await.unwrap();
 
-        // Somebody makes it his own.
+        // An administrator renames the `postgres` database.
         node.pg.run_sql("CREATE DATABASE other").await.unwrap();
         let mut libpq = tokio_postgres::Config::new();
         libpq
@@ -178,7 +178,7 @@ fn a_slot_of_a_former_standby_holds_no_rows() {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
         standby.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
-        // It serves nobody any more, and becomes a standby itself.
+        // The primary restarts as a standby, with no standbys of its own.
         primary.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
         primary.pg.wait_exit(PATIENCE).await.unwrap();
         primary.pg.start(&conf(None)).await.unwrap();

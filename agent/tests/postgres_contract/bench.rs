@@ -1,4 +1,4 @@
-//! Servers for the tests: each under a folder, port and control group of its own, all gone at the end.
+//! Test servers. Each has its own directory, port and control group, and is removed when the test ends.
 
 use agent_core::pg::{Position, TimelineId};
 use agent_core::view::{PgObservation, PrimaryView, Server, StandbyView, Upstream};
@@ -9,16 +9,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// More than any wait takes on a busy machine; reached only by a test that fails.
+/// Longer than any wait on a busy machine. Only a failing test reaches it.
 pub const PATIENCE: Duration = Duration::from_secs(90);
 
-/// A folder for one test with one version of the server.
+/// The directory of one test with one PostgreSQL version.
 pub struct Bench {
     dir: tempfile::TempDir,
     pub bin_dir: PathBuf,
 }
 
-/// A server under control, ended with all its processes when dropped.
+/// A managed server. Dropping it kills all of its processes.
 pub struct Node {
     pub pg: Instance,
     pub config: InstanceConfig,
@@ -52,7 +52,7 @@ pub fn bin_dirs() -> Vec<PathBuf> {
     dirs
 }
 
-/// Runs `test` once for each version, each in a folder of its own.
+/// Runs `test` once for each PostgreSQL version, each time in a new directory.
 pub fn on_each_version<F: Future<Output = ()>>(test: impl Fn(Bench) -> F) {
     for bin_dir in bin_dirs() {
         println!("--- {}", bin_dir.display());
@@ -123,7 +123,7 @@ impl Bench {
         Node::open(self.config(name))
     }
 
-    /// A primary on timeline `timeline` with its roles and a table `t (id int)`.
+    /// Starts a primary on timeline `timeline`, with the agent's roles and a table `t (id int)`.
     pub async fn primary(&self, name: &str, timeline: u32) -> Node {
         let node = self.node(name);
         node.pg.initdb().await.unwrap();
@@ -135,7 +135,7 @@ impl Bench {
         node
     }
 
-    /// A copy of `primary` that streams from it.
+    /// Starts a standby that is copied from `primary` and streams from it.
     pub async fn standby_of(&self, primary: &Node, name: &str) -> Node {
         let node = self.node(name);
         node.pg
@@ -166,7 +166,7 @@ impl Node {
         }
     }
 
-    /// The only value of a query.
+    /// Runs a query and returns its single value.
     pub async fn value(&self, sql: &str) -> String {
         let rows = self.pg.run_sql(sql).await.unwrap();
         rows[0][0].clone().unwrap_or_default()
@@ -224,7 +224,7 @@ impl Node {
         self.until("down", |seen| seen.server == Server::Down).await;
     }
 
-    /// Until this standby has replayed up to `position`.
+    /// Waits until this standby has replayed up to `position`.
     pub async fn until_replayed(&self, position: Position) {
         self.until_standby(|standby| standby.replay >= position.lsn).await;
     }

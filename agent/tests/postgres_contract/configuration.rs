@@ -1,4 +1,4 @@
-//! Whose settings are in force.
+//! Tests which settings take effect: the agent's, the operator's or those in the server's own files.
 
 use crate::bench::{Node, PATIENCE, conf, credentials, on_each_version};
 use agent_core::pg::TimelineId;
@@ -94,7 +94,7 @@ fn what_a_server_had_set_in_its_own_files_counts() {
         assert_eq!(show("max_connections").await, "250");
         assert_eq!(show("max_worker_processes").await, "11");
 
-        // A standby could not start with less; a primary that nobody takes over from can.
+        // A standby could not start with a lower limit. A primary that restarts without a failover can.
         append("postgresql.conf", "max_connections = 120\n");
         node.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
         node.pg.wait_exit(PATIENCE).await.unwrap();
@@ -302,7 +302,7 @@ fn a_setting_that_waits_for_a_restart_is_told() {
 fn programs_that_were_replaced_wait_for_a_restart() {
     on_each_version(|bench| async move {
         let node = bench.primary("n1", 2).await;
-        // What a package upgrade leaves behind: the same place, with another `postgres` in it.
+        // Simulate a package upgrade: the same directory with another `postgres` binary.
         let real = node.config.bin_dir.clone().expect("the bench says where");
         let folder = tempfile::tempdir().expect("a folder");
         std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o755)).unwrap();

@@ -1,4 +1,4 @@
-//! Data directories: ours, nobody's, somebody else's.
+//! Tests the handling of valid, empty and unusable data directories.
 
 use crate::bench::{Node, PATIENCE, conf, on_each_version, open_to_all};
 use agent_core::pg::{ControlState, Lsn, TimelineId};
@@ -26,7 +26,7 @@ fn our_reading_of_the_control_file_is_pg_controldatas() {
 fn compare(node: &Node) {
     let program = node.config.bin_dir.as_ref().unwrap().join("pg_controldata");
     let mut ours = node.pg.control_file().unwrap().expect("a control file");
-    // Between the two reads a running server may write: read again until nothing changed meanwhile.
+    // A running server may write between the two reads, so repeat until the file is unchanged.
     let theirs = loop {
         let output = Command::new(&program)
             .arg(&node.config.data_dir)
@@ -125,7 +125,7 @@ fn an_interrupted_copy_or_initdb_leaves_nothing_in_the_way() {
         std::fs::create_dir(&leftover).unwrap();
         std::fs::write(leftover.join("PG_VERSION"), "15").unwrap();
         assert_eq!(node.pg.observe().await.server, Server::NoData);
-        // Dropped in the middle: the program dies with it and nothing takes the place.
+        // Dropping the future kills the copy, and no data directory appears.
         let from = primary.upstream("copy");
         let copying = node.pg.base_backup(&from, |_, _| {});
         assert!(

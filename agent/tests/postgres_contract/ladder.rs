@@ -1,4 +1,4 @@
-//! Why a standby does not stream, as real servers tell it.
+//! Tests the diagnosis of why a standby does not stream, against real servers.
 
 use crate::bench::{Bench, Node, PATIENCE, conf, on_each_version};
 use agent_core::ids::Epoch;
@@ -20,7 +20,7 @@ fn refused_with(code: &str) -> impl Fn(&NotStreaming) -> bool {
     move |found| matches!(&found.answer, Some(Answer::Refused { sqlstate, .. }) if sqlstate == code)
 }
 
-/// Ends the connections of all standbys; they come back at once if they can.
+/// Terminates all WAL senders. Standbys reconnect immediately if they can.
 async fn hang_up(primary: &Node) {
     let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
     primary.pg.run_sql(end).await.unwrap();
@@ -97,7 +97,7 @@ fn who_answers_at_the_address_and_whether_the_slot_is_there_is_told() {
     });
 }
 
-/// A copy of `primary` with a setting of its own.
+/// Starts a standby of `primary` with one additional setting.
 async fn copy_with(bench: &Bench, primary: &Node, name: &str, setting: (&str, &str)) -> Node {
     let mut config = bench.config(name);
     config
@@ -144,7 +144,7 @@ fn settings_that_are_lower_than_the_primarys_are_named_and_a_start_mends_them() 
     on_each_version(|bench| async move {
         let primary = bench.primary("n1", 2).await;
         if primary.pg.version_num() < 140_000 {
-            // It ends by itself.
+            // Before version 14, the standby exits instead of pausing its replay.
             return;
         }
         let standby = bench.standby_of(&primary, "n2").await;
@@ -176,7 +176,8 @@ fn settings_that_are_lower_than_the_primarys_are_named_and_a_start_mends_them() 
     });
 }
 
-/// The commands of an archive that is a folder. `broken`: it does not say whether it has a file.
+/// Returns the commands for an archive in a directory. If `broken`, a fetch fails without saying whether the file
+/// exists.
 fn archive(folder: &Path, broken: bool) -> agent_ports::WalCommands {
     let file = folder.join("%f").display().to_string();
     let exact = if broken {
@@ -237,7 +238,8 @@ fn wal_that_is_gone_is_looked_for_elsewhere() {
             stopped(&standby).await;
         }
 
-        // Without the WAL since its last checkpoint it never admits anybody, and says where it stands.
+        // Without the WAL since its last checkpoint, the server never accepts connections. Its replay position is still
+        // reported.
         let standby = Node::open(config);
         for segment in segments(&standby) {
             std::fs::remove_file(segment).unwrap();

@@ -1,7 +1,7 @@
-//! The contract of the `postgres` room, against real servers of every version found.
+//! Contract tests of the `postgres` crate against real servers.
 //!
-//! Set `PGCTL_TEST_PG_BINDIRS` to a colon-separated list of folders with server programs; without it every
-//! `/usr/lib/postgresql/*/bin` is used. Each test runs once for each version.
+//! Each test runs once per PostgreSQL version. `PGCTL_TEST_PG_BINDIRS` is a colon-separated list of directories with
+//! PostgreSQL binaries. By default, every `/usr/lib/postgresql/*/bin` is used.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod archiving;

@@ -1,4 +1,4 @@
-//! Starting, stopping, adopting and killing.
+//! Tests starting, stopping, adopting and killing a server.
 
 use crate::bench::{Node, PATIENCE, conf, on_each_version};
 use agent_core::ids::Epoch;
@@ -64,7 +64,7 @@ fn a_fast_stop_tells_where_the_wal_ends() {
         assert!(end.lsn > before, "{end} is not after {before}");
         node.pg.wait_exit(PATIENCE).await.unwrap();
         node.until_down().await;
-        // The server itself goes on from exactly there.
+        // After a restart, the server is at exactly that position.
         node.pg.start(&conf(None)).await.unwrap();
         let standby = node.until_standby(|_| true).await;
         assert_eq!(standby.position, end);
@@ -129,7 +129,7 @@ fn nothing_commits_after_the_tree_was_killed() {
         while node.value("SELECT count(*) FROM public.t").await == "0" {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        // Its postmaster goes first: the procedure alone does not notice, and goes on.
+        // Kill the postmaster first. The procedure does not notice and keeps committing.
         let mut postmaster = node.pg.postmaster();
         let pid = postmaster.borrow().expect("a server");
         signal(pid, "KILL");
@@ -160,7 +160,7 @@ fn nothing_commits_after_the_tree_was_killed() {
             "the procedure's client was told of a success"
         );
         for pid in report.killed {
-            // The last of it is the kernel's, which takes it apart.
+            // The kernel may still be tearing the process down.
             until_ended(pid);
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -191,7 +191,7 @@ fn a_running_tree_is_killed_whole_and_only_it() {
         bystander.wait().unwrap();
         let nothing = node.pg.killer().kill(PATIENCE).unwrap();
         assert!(nothing.killed.is_empty());
-        // And it comes up again, with what was committed.
+        // The server starts again afterward.
         node.pg.start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
     });
@@ -206,7 +206,7 @@ fn a_server_outlives_its_agent_and_is_found_again() {
         let second = Node::open(config.clone());
         assert_eq!(second.pg.adopt().await, Some(pid));
         assert_eq!(*second.pg.postmaster().borrow(), Some(pid));
-        // Neither without nor with a wrong postmaster.pid is it lost.
+        // The server is also found without `postmaster.pid`.
         std::fs::write(config.data_dir.join("postmaster.pid.saved"), "").unwrap();
         std::fs::rename(
             config.data_dir.join("postmaster.pid"),
@@ -294,15 +294,16 @@ fn a_look_is_never_long_even_if_the_whole_server_hangs() {
         node.until_primary(|_| true).await;
         let pids = server_pids(&node);
         for pid in pids {
-            // One that has ended meanwhile was no part of what serves.
+            // A process may have exited in the meantime.
             let _ =
                 nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGSTOP);
         }
         for _ in 0..3 {
-            // Twenty times the promise: this is no benchmark, but a look without deadlines would never end.
+            // Allow twenty times the documented limit. This is no benchmark: without deadlines, the call would never
+            // return.
             let seen = tokio::time::timeout(Duration::from_secs(20), node.pg.observe())
                 .await
-                .expect("a look that ends");
+                .expect("the observation returns");
             assert!(matches!(seen.server, Server::Unresponsive { .. }), "{seen:?}");
             assert!(seen.control.is_some());
         }
@@ -319,14 +320,14 @@ fn a_look_is_never_long_even_if_the_whole_server_hangs() {
 fn a_server_that_cannot_start_says_why() {
     on_each_version(|bench| async move {
         let mut config = bench.config("n1");
-        // The server's own check of its settings looks for no library.
+        // The server's settings check does not load libraries, so this fails only at startup.
         config.parameters.insert(
             "shared_preload_libraries".to_owned(),
             "no_such_library".to_owned(),
         );
         let node = Node::open(config);
         node.pg.initdb().await.unwrap();
-        // It ends before or after it counts as started.
+        // The server may exit before or after `start` returns.
         let _ = node.pg.start(&conf(None)).await;
         let fits = |seen: &PgObservation| {
             let why = seen.trouble.as_deref().unwrap_or_default();

@@ -1,13 +1,13 @@
-//! Telling a hung server from one that is busy, full or locked.
+//! Tests the health probes, which distinguish a hung server from one that is busy, full or locked.
 
 use crate::bench::{Node, PATIENCE, conf, on_each_version};
 use agent_core::view::Server;
 use agent_postgres::{Beat, CommitPulse, KeptPulse, ServerConf};
 use std::time::Duration;
 
-/// Long enough that only a server that does not answer at all is silent.
+/// A probe timeout that only a completely unresponsive server exceeds.
 const LONG: Duration = Duration::from_secs(30);
-/// What a stopped server is given.
+/// The probe timeout for a stopped server.
 const SHORT: Duration = Duration::from_millis(300);
 
 fn signal(pid: i32, signal: nix::sys::signal::Signal) {

@@ -1,4 +1,4 @@
-//! When it counts as certain that a server has ended: only of one that is known by more than its place.
+//! Tests when a server counts as certainly stopped. That requires a recorded identity, not just a data directory path.
 
 use crate::bench::{Node, PATIENCE};
 use agent_core::view::Server;
@@ -30,7 +30,7 @@ fn a_server_whose_data_directory_was_renamed_is_found_by_the_next_agent() {
         let pid = node.pg.postmaster().borrow().expect("a server");
         let data_dir = &node.config.data_dir;
         let moved = rename(data_dir, "moved");
-        // Neither an empty place nor another folder there hides it.
+        // The server is found whether the path is missing or holds another directory.
         let next = Node::open(node.config.clone());
         assert_eq!(next.pg.observe().await.server, Server::NoData);
         std::fs::create_dir(data_dir).unwrap();
@@ -52,18 +52,18 @@ fn nobody_vouches_for_a_server_that_he_does_not_know() {
     crate::bench::on_each_version(|bench| async move {
         let node = bench.primary("n1", 2).await;
         let identity = node.config.state_dir.join("server-identity.json");
-        // As an agent leaves it that kept none.
+        // Simulate an older agent, which recorded no identity.
         std::fs::remove_file(&identity).unwrap();
         let moved = rename(&node.config.data_dir, "moved");
         let stranger = Node::open(node.config.clone());
         let config = &node.config;
-        // The control group would show it, so this looks as one does where there is none.
+        // The control group would reveal the server, so search as on a host without one.
         let killer = TreeKiller::of("no group", "of it", &config.data_dir, &config.state_dir);
         let refused = fence(killer).await.unwrap_err();
         assert!(matches!(refused, KillFailed::Unidentified), "{refused}");
         assert_eq!(node.value("SELECT 1").await, "1");
         std::fs::rename(moved, &config.data_dir).unwrap();
-        // Found where it belongs, it is known, and noted.
+        // Once the server is found at its configured path, its identity is recorded again.
         assert!(stranger.pg.adopt().await.is_some());
         assert!(identity.exists());
         assert!(fence(stranger.pg.killer()).await.is_ok());
@@ -112,7 +112,7 @@ fn what_a_clean_shutdown_leaves_may_finish() {
         assert!(!primary.pg.killer().only_finishes(), "it serves its clients");
         let stopped = primary.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
         assert!(stopped.clean_end.is_some());
-        // Whoever connects now is told that the server shuts down, by a process that lives for a moment.
+        // A client that connects now is rejected by a short-lived process, so poll.
         let begun = Instant::now();
         while !primary.pg.killer().only_finishes() {
             assert!(begun.elapsed() < PATIENCE, "somebody is served");

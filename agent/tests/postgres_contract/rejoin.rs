@@ -1,11 +1,11 @@
-//! An old primary comes back: by a rewind, or not at all.
+//! Tests how an old primary rejoins through a rewind, and when it cannot.
 
 use crate::bench::{Node, PATIENCE, conf, on_each_version};
 use agent_core::pg::TimelineId;
 use agent_core::view::Server;
 use agent_postgres::{Instance, PgError, StopMode};
 
-/// Kills the primary in the middle of its work, promotes its standby, and lets both go on alone for a while.
+/// Disconnects and promotes the standby, and writes different rows on both servers.
 async fn diverge(old: &Node, new: &Node) {
     old.pg.run_sql("INSERT INTO public.t VALUES (1)").await.unwrap();
     let shared = old.pg.current_wal_flush().await.unwrap();
@@ -150,7 +150,7 @@ fn a_rewind_is_refused_where_it_cannot_work() {
         let imposter = Instance::open(old.config.clone(), wrong).unwrap();
         let error = imposter.rewind(&stranger.upstream("n1")).await.unwrap_err();
         assert!(error.to_string().contains("password"), "{error}");
-        // Nothing was touched.
+        // The data directory is unchanged.
         assert_eq!(old.pg.observe().await.server, Server::Down);
         old.pg.start(&conf(None)).await.unwrap();
         old.until_standby(|_| true).await;

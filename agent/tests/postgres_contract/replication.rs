@@ -1,4 +1,4 @@
-//! Standbys: copying, following, cutting off, promoting, slots, the synchronous set.
+//! Tests standbys: copying, streaming, disconnecting, promotion, slots and the synchronous set.
 
 use crate::bench::{Node, PATIENCE, conf, on_each_version};
 use agent_core::ids::Epoch;
@@ -97,7 +97,7 @@ fn a_standby_that_was_cut_off_acknowledges_nothing_more() {
                 .is_err()
         );
 
-        // A cancelled wait is no acknowledgement either, although the server calls it a success.
+        // A canceled wait is not an acknowledgment either, although the server reports success.
         let pg = primary.pg.clone();
         let waiting = tokio::spawn(async move { pg.write_epoch_row(Epoch(3), PATIENCE).await });
         let cancel = "SELECT count(pg_cancel_backend(pid)) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query = 'COMMIT'";
@@ -157,7 +157,7 @@ fn a_promotion_takes_the_timeline_that_was_reserved() {
             Some(TimelineId(2))
         );
 
-        // The other standby finds its way over the numbers that were skipped.
+        // The other standby follows across the skipped timeline numbers.
         second
             .pg
             .reconfigure(&conf(Some(first.upstream("n3"))))
@@ -167,7 +167,7 @@ fn a_promotion_takes_the_timeline_that_was_reserved() {
         let end = first.pg.current_wal_flush().await.unwrap();
         let view = second.until_standby(|view| view.replay >= end).await;
         assert_eq!(view.position.timeline, TimelineId(6));
-        // And so does a copy made from it, promoted in turn.
+        // A new copy also follows, and can be promoted in turn.
         let third = bench.standby_of(&first, "n4").await;
         assert_eq!(
             third.pg.promote(TimelineId(9), PATIENCE).await.unwrap().timeline,
@@ -193,7 +193,7 @@ fn a_standby_alone_knows_where_its_wal_ends() {
             .position;
         standby.pg.killer().kill(PATIENCE).unwrap();
         standby.pg.start(&conf(None)).await.unwrap();
-        // The very first answer must already be the whole truth.
+        // The first observation must already report the final position.
         let view = standby.until_standby(|_| true).await;
         assert_eq!(view.position, before);
     });
@@ -236,7 +236,7 @@ fn slots_are_made_moved_and_dropped_and_foreign_ones_left_alone() {
         assert_eq!(at(&moved, "pgctl_a"), Some(Some(target)));
         let b = at(&moved, "pgctl_b").flatten().unwrap();
         assert!(b >= target && b < far, "{b} was moved beyond what is replayed");
-        // Never back.
+        // A slot never moves backward.
         wanted.insert("pgctl_a".to_owned(), Some(Lsn(1)));
         wanted.remove("pgctl_b");
         standby.pg.ensure_slots(&wanted).await.unwrap();
@@ -266,7 +266,7 @@ fn a_lost_slot_is_made_anew() {
         };
         primary.pg.reconfigure(&small).await.unwrap();
         let lost = async |node: &Node| node.pg.slots().await.unwrap()[0].lost;
-        // Beyond what wal_keep_size keeps for everybody.
+        // Write more WAL than `wal_keep_size` retains regardless of slots.
         for _ in 0..40 {
             if lost(&primary).await {
                 break;

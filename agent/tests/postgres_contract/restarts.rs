@@ -1,4 +1,4 @@
-//! What a standby's data directory needs before its server starts.
+//! Tests the preparation of a standby's data directory before its server starts.
 
 use crate::bench::{Bench, Node, PATIENCE, conf, on_each_version};
 use agent_core::pg::TimelineId;
@@ -27,7 +27,7 @@ fn a_standby_that_was_cut_off_while_switching_timelines_starts_alone() {
         second.pg.cut_upstream(&conf(None)).await.unwrap();
         second.pg.promote(TimelineId(3), PATIENCE).await.unwrap();
 
-        // What the WAL receiver has written just before the first data arrives.
+        // Create the files that the WAL receiver writes just before the new timeline's first data arrives.
         let (user, group) = third.pg.server_account();
         let segment = second.value("SELECT pg_walfile_name(pg_current_wal_lsn())").await;
         let history = std::fs::read(second.config.data_dir.join("pg_wal/00000003.history")).unwrap();
@@ -105,7 +105,7 @@ fn a_promotion_drops_a_slot_copy_that_is_ahead_of_its_wal() {
         primary
             .value("SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')")
             .await;
-        // It gets the slot, but cannot stream.
+        // The standby gets the slot copy, but cannot stream.
         let stalled = ServerConf {
             slot: Some("missing".to_owned()),
             ..conf(Some(primary.upstream("n2")))

@@ -1,4 +1,4 @@
-//! A copy of a running server that is interrupted and resumed.
+//! Tests resuming an interrupted copy of a running server.
 
 use crate::bench::{Bench, Node, PATIENCE, conf, on_each_version};
 use agent_core::pg::TimelineId;
@@ -45,7 +45,7 @@ fn mapped(bench: &Bench, name: &str, locations: &[&Path]) -> Node {
 
 /// Drops a copy as soon as the file `relation` has arrived, and returns its path in the unfinished copy.
 async fn interrupt_copy(node: &Node, from: &Node, relation: &str) -> PathBuf {
-    // Megabytes that come last, or at least keep the copy busy.
+    // Add a few megabytes that are copied last, or at least prolong the copy.
     run(from, &["CREATE DATABASE last"]).await;
     let file = node
         .config
@@ -122,7 +122,7 @@ fn a_resumed_copy_keeps_equal_data_and_replaces_the_rest() {
         );
         let node = mapped(&bench, "n2", &[&location]);
         let file = interrupt_copy(&node, &primary, &kept).await;
-        // What a power loss can leave, and a file that is too long.
+        // Simulate damage from a power loss, and a file that is too long.
         let partial = std::fs::OpenOptions::new().write(true).open(&file).unwrap();
         partial.write_all_at(&[7; 9_000], 1 << 20).unwrap();
         partial.write_all_at(&[7; 100], 20 << 20).unwrap();
@@ -246,7 +246,7 @@ fn a_new_copy_takes_equal_data_from_the_directory_that_was_set_aside() {
             let value = log.split_whitespace().find_map(|word| word.strip_prefix(name));
             value.expect(&log).parse().unwrap()
         };
-        // Up to one segment of it is WAL.
+        // The fetched bytes include up to one WAL segment.
         assert!(field("fetched_bytes=") < field("total_bytes=") / 3, "{log}");
         assert_follows(&node, &primary).await;
         assert_eq!(node.value("SELECT count(*) FROM public.large").await, "149999");

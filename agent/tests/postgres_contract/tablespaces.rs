@@ -1,4 +1,5 @@
-//! Tablespaces of nodes that share a machine: copied to places of their own, rewound, set aside, and never taken from another.
+//! Tests tablespaces of nodes that share a machine. Each node copies, rewinds and sets aside its own locations, and
+//! never touches another node's.
 
 use crate::bench::{Bench, Node, PATIENCE, conf, on_each_version};
 use agent_core::pg::TimelineId;
@@ -7,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 const ROWS: &str = "SELECT count(*) || ' ' || sum(id) FROM public.fast";
 
-/// A directory for the server's user beside the node's data.
+/// Creates a directory next to the node's data directory, owned by the server's user.
 fn place(node: &Node, name: &str) -> PathBuf {
     let path = node.config.data_dir.with_file_name(name);
     std::fs::create_dir(&path).unwrap();
@@ -16,7 +17,7 @@ fn place(node: &Node, name: &str) -> PathBuf {
     path
 }
 
-/// Until the standby streams, and has replayed what its primary has written.
+/// Waits until the standby streams and has replayed all of its primary's WAL.
 async fn follows(standby: &Node, primary: &Node) {
     standby.until_streaming().await;
     let end = primary.pg.current_wal_flush().await.unwrap();
@@ -50,7 +51,7 @@ fn each_node_has_its_tablespaces_in_its_own_place_and_leaves_those_of_others_alo
         ] {
             first.pg.run_sql(sql).await.unwrap();
         }
-        // The same place: the primary's files are there.
+        // Without a mapping, the location already holds the primary's files.
         let unmapped = bench.node("n2");
         let refused = unmapped.pg.base_backup(&first.upstream("copy"), |_, _| {}).await;
         let why = refused.unwrap_err().to_string();
@@ -74,7 +75,7 @@ fn each_node_has_its_tablespaces_in_its_own_place_and_leaves_those_of_others_alo
         assert_eq!(second.value(at).await, own.display().to_string());
         assert_eq!(names(&own), names(&fast), "nothing of the copying is left");
 
-        // They part, and the first comes back.
+        // The servers diverge, and the first is rewound.
         second.pg.cut_upstream(&conf(None)).await.unwrap();
         second.pg.promote(TimelineId(3), PATIENCE).await.unwrap();
         first.pg.run_sql("UPDATE public.fast SET id = -id").await.unwrap();
@@ -92,7 +93,7 @@ fn each_node_has_its_tablespaces_in_its_own_place_and_leaves_those_of_others_alo
         assert_eq!(first.value(at).await, fast.display().to_string());
         assert_eq!(first.value(ROWS).await, "10 55");
 
-        // Its data are set aside, and copied anew to where they were.
+        // The first node's data is set aside and copied again to the same locations.
         first.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
         first.pg.wait_exit(PATIENCE).await.unwrap();
         let mut config = first.config.clone();

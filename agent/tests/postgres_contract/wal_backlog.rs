@@ -1,4 +1,4 @@
-//! Archiving and removing WAL without a server, and foreign timelines in an archive.
+//! Tests archiving and removing WAL while the server is stopped, and foreign timelines in an archive.
 
 use crate::bench::{Node, PATIENCE, conf, on_each_version};
 use agent_core::pg::{Lsn, TimelineId};

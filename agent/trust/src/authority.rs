@@ -1,4 +1,5 @@
-//! The authority that follows from a secret: whoever has the secret has it, and it is the same everywhere.
+//! Certificate authorities (CAs) derived from the cluster secret. Every process that has the secret derives the same
+//! CAs.
 
 use crate::{Secret, TrustError};
 use rcgen::{
@@ -8,7 +9,7 @@ use rcgen::{
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// An Ed25519 key in PKCS #8 (RFC 8410) is these bytes and its seed.
+/// An Ed25519 key in PKCS #8 (RFC 8410) is this prefix followed by the seed.
 const PKCS8_HEAD: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
@@ -37,16 +38,17 @@ impl Issued {
     }
 }
 
-/// Far beyond every access, and still a date that a certificate can hold.
+/// The latest expiration time, since 1970. It exceeds any real credential's, but still fits into a certificate.
 const LAST_END: Duration = Duration::from_secs(60_000_000_000);
 
 impl Authority {
-    /// Of agents and people.
+    /// Derives the CA for agents and users.
     pub fn of(secret: &Secret) -> Result<Authority, TrustError> {
         Authority::for_purpose(secret, "authority: ed25519", "pgctl cluster", 0)
     }
 
-    /// Of PostgreSQL's servers: whoever is given its certificate can make none that an agent believes.
+    /// Derives the CA for PostgreSQL servers. It is separate so that a server's key cannot produce a certificate that
+    /// an agent trusts.
     pub fn of_servers(secret: &Secret) -> Result<Authority, TrustError> {
         Authority::for_purpose(secret, "servers: ed25519", "pgctl cluster's servers", 1)
     }
@@ -64,7 +66,7 @@ impl Authority {
         })
     }
 
-    /// This CA's name and key, certified by `other`.
+    /// Returns this CA's name and key, certified by `other`.
     pub fn cross_signed_by(&self, other: &Authority) -> Result<Certificate, TrustError> {
         let mut params = self.params.clone();
         // The two CAs have the same name, so only the key identifier shows that this is not self-signed.
@@ -76,13 +78,16 @@ impl Authority {
         &self.issuer
     }
 
-    /// What others need to verify whom it has issued a certificate to.
+    /// Returns the CA certificate.
     pub fn certificate(&self) -> &Certificate {
         &self.certificate
     }
 
-    /// A certificate for the first of these names, which the others say more of, with a key of its own. Only with `serves` does it stand for an agent that others connect to.
-    /// Without an end it is valid at any time, so that no clock has to be right.
+    /// Issues a certificate with a new key. `names` are the subject alternative names, and the first is also the common
+    /// name.
+    ///
+    /// `serves` permits server authentication, which only agents need. Without `until`, the certificate is valid at any
+    /// time, so it does not depend on correct clocks.
     pub fn issue(
         &self,
         names: &[String],

@@ -1,24 +1,26 @@
+//! The identity and role of an authenticated client.
+
 use rustls::pki_types::CertificateDer;
 use std::fmt;
 use std::time::SystemTime;
 
-/// What somebody may do. Each role may do what those before it may.
+/// A client's permissions. Each role includes those listed before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// Be given the secret, once: a node that is to join.
+    /// A node that is joining the cluster. It may fetch the cluster secret once.
     Joiner,
-    /// Look.
+    /// Read-only access.
     Viewer,
-    /// Run the cluster from day to day: switchovers, pauses, backups.
+    /// Routine operations: switchovers, pauses and backups.
     Operator,
-    /// Change what the cluster is.
+    /// Changes to the cluster's configuration and membership.
     Admin,
-    /// Be part of it: only agents are.
+    /// A cluster member. Only agents have this role.
     Agent,
 }
 
 impl Role {
-    /// The roles that are granted.
+    /// The roles that a credential can have.
     pub const GRANTED: [Role; 4] = [Role::Joiner, Role::Viewer, Role::Operator, Role::Admin];
 
     #[must_use]
@@ -32,7 +34,7 @@ impl Role {
         }
     }
 
-    /// The role of that name, if it can be granted.
+    /// Returns the role with this name, if a credential can have it.
     #[must_use]
     pub fn granted(name: &str) -> Option<Role> {
         Role::GRANTED.into_iter().find(|role| role.name() == name)
@@ -45,13 +47,13 @@ impl fmt::Display for Role {
     }
 }
 
-/// Who is at the other end of a connection.
+/// The client of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
     pub role: Role,
-    /// Of an agent: `None` if it has proved that it is one.
+    /// `None` for an authenticated agent.
     pub name: Option<String>,
-    /// When a person's access was granted, milliseconds since 1970; 0 where it does not say.
+    /// When a user's credential was issued, in milliseconds since 1970; 0 if the certificate does not record it.
     pub granted_ms: u64,
     /// The start of the certificate's validity period, in milliseconds since 1970.
     pub not_before_ms: Option<u64>,
@@ -59,16 +61,17 @@ pub struct Caller {
     pub chain: Vec<CertificateDer<'static>>,
 }
 
-/// Below this name our certificates name their owners. No name server knows it, so that none can stand in for them.
+/// The domain under which certificates name their owners. It is not in the public DNS, so no real host name can pass
+/// for an identity.
 const ZONE: &str = ".pgctl.internal";
-/// No role, so that nobody is taken for a person of that name.
+/// Marks the name that holds the issue time. It is not a role, so that name cannot be mistaken for a user's identity.
 const GRANTED: &str = ".granted-ms";
 
 impl Caller {
-    /// The name in the certificate of every agent: whom clients expect, wherever they connect to.
+    /// The name in every agent's certificate. Clients expect it regardless of the address they connect to.
     pub(crate) const AGENT: &str = "agent.pgctl.internal";
 
-    /// Whoever connects where nobody is asked: may do everything.
+    /// Returns the caller for a connection without authentication, which has full permissions.
     pub(crate) fn unasked() -> Caller {
         Caller {
             role: Role::Agent,
@@ -79,14 +82,14 @@ impl Caller {
         }
     }
 
-    /// The names in a person's certificate that is made now: whose it is, and since when.
+    /// Returns the subject alternative names for a new user certificate: the identity and the issue time.
     #[allow(
         clippy::disallowed_methods,
         reason = "the time of a grant, which is compared with that of its end"
     )]
     pub(crate) fn certificate_names(name: &str, role: Role) -> Vec<String> {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        // A clock before 1970 says nothing.
+        // A clock before 1970 gives an unknown issue time.
         let granted_ms = now.map_or(0, |now| now.as_millis());
         vec![
             format!("{name}.{role}{ZONE}"),
@@ -94,7 +97,7 @@ impl Caller {
         ]
     }
 
-    /// Whose certificate it is; it has been verified. `None` if it names nobody.
+    /// Extracts the identity from a verified certificate. Returns `None` if it contains none.
     pub(crate) fn of(certificate: &CertificateDer<'_>) -> Option<Caller> {
         let not_before_ms = crate::not_before::unix_ms(certificate);
         let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;

@@ -1,4 +1,4 @@
-//! What a process proves itself with, kept in step with its file.
+//! A process's TLS identity and trusted CAs, reloaded when their files change.
 
 use crate::authority::Authority;
 use crate::caller::Caller;
@@ -17,30 +17,30 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-/// HTTP/2, which is all that agents speak here. Some clients insist on being told.
+/// Agents speak only HTTP/2 on this port, and some clients require it to be negotiated with ALPN.
 const PROTOCOL: &[u8] = b"h2";
 
-/// Whom a process stands for.
+/// The identity of a process that has the cluster secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Who {
     Agent,
-    /// Somebody who may read the cluster's secret, by a name that is only for the log.
+    /// A user who can read the cluster secret. The name is used only for logging.
     Admin(String),
 }
 
-/// Files of an authority of people's own.
+/// An agent's certificate files from an external PKI.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pki {
-    /// Whom to believe.
+    /// The trusted CA certificates.
     pub ca: PathBuf,
-    /// This node's own, with the steps to its authority behind it. It bears the name `agent.pgctl.internal`.
+    /// This node's certificate, followed by any intermediates. It must include the name `agent.pgctl.internal`.
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
 
-/// Where it is read from.
+/// The files from which credentials are loaded.
 enum Source {
-    /// Of a secret, or of an access that was granted.
+    /// A file with the cluster secret or a user credential.
     File(PathBuf),
     Pki(Pki),
 }
@@ -56,7 +56,7 @@ impl Source {
     }
 }
 
-/// What a process proves itself with, and whom it believes.
+/// A process's TLS identity and the CAs that it trusts.
 pub struct Credentials {
     source: Source,
     who: Who,
@@ -68,25 +68,25 @@ struct Loaded {
     stamps: Vec<Stamp>,
     client: Arc<ClientConfig>,
     roots: Arc<RootCertStore>,
-    /// `None` for people: nobody connects to them.
+    /// `None` for users, who accept no connections.
     server: Option<Arc<ServerConfig>>,
-    /// Those in the file; with an access that was granted, none.
+    /// The cluster secrets in the file; empty for a user credential or an external PKI.
     secrets: Vec<Secret>,
 }
 
 impl Credentials {
-    /// Reads the file of a secret, or of an access that was granted.
+    /// Loads a file with the cluster secret or a user credential.
     ///
     /// # Errors
-    /// It cannot be read, or is none.
+    /// The file is unreadable or contains neither.
     pub fn open(file: &Path, who: Who) -> Result<Credentials, TrustError> {
         Credentials::of(Source::File(file.to_owned()), who)
     }
 
-    /// An agent's, by an authority of people's own.
+    /// Loads an agent's credentials from an external PKI.
     ///
     /// # Errors
-    /// One of the files cannot be used.
+    /// One of the files is unreadable or invalid.
     pub fn of_pki(files: Pki) -> Result<Credentials, TrustError> {
         Credentials::of(Source::Pki(files), Who::Agent)
     }
@@ -99,8 +99,8 @@ impl Credentials {
         })
     }
 
-    /// Takes over what the file says by now; says whether that is news. What was there before goes on while it cannot be
-    /// used, and so do connections that exist.
+    /// Reloads the files if they have changed, and returns whether they had. After an error, the previous credentials
+    /// remain in use. Existing connections are unaffected.
     ///
     /// # Errors
     /// As [`Credentials::open`].
@@ -113,20 +113,20 @@ impl Credentials {
         Ok(true)
     }
 
-    /// Proves to the agent at the other end who this is, and has it prove that it is an agent of the cluster.
+    /// Performs the mutual TLS handshake as a client.
     ///
     /// # Errors
-    /// It is none, or the connection broke.
+    /// The peer is not an agent of this cluster, or the connection broke.
     pub async fn connect(&self, stream: TcpStream) -> io::Result<client::TlsStream<TcpStream>> {
         let name = ServerName::try_from(Caller::AGENT).map_err(io::Error::other)?;
         let connector = TlsConnector::from(self.loaded().client);
         connector.connect(name, stream).await.map_err(explained)
     }
 
-    /// Lets somebody in who belongs to the cluster, or has access to it, and says who it is.
+    /// Performs the mutual TLS handshake as a server, and returns the client's identity.
     ///
     /// # Errors
-    /// It is nobody like that, or the connection broke.
+    /// The client is neither an agent nor a user of this cluster, or the connection broke.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<(server::TlsStream<TcpStream>, Caller)> {
         let config = self.loaded().server;
         let config =
@@ -166,10 +166,11 @@ impl Credentials {
         }
     }
 
-    /// A new certificate for a PostgreSQL server that is reached by these names and addresses; `None` for who has no secret.
+    /// Issues a certificate for a PostgreSQL server with these host names and addresses. Returns `None` without a
+    /// cluster secret.
     ///
     /// # Errors
-    /// One of them cannot stand in a certificate.
+    /// One of the names is not valid in a certificate.
     pub fn server_certificate(&self, names: &[String]) -> Result<Option<ServerCertificate>, TrustError> {
         let secrets = self.loaded().secrets;
         match secrets.is_empty() {
@@ -178,7 +179,7 @@ impl Credentials {
         }
     }
 
-    /// By what the cluster's PostgreSQL servers are known, in PEM; empty for who has no secret.
+    /// Returns the CA certificates of the cluster's PostgreSQL servers in PEM format; empty without a cluster secret.
     #[must_use]
     pub fn authorities_of_servers(&self) -> String {
         let secrets = self.loaded().secrets;
@@ -197,7 +198,7 @@ impl Credentials {
 
 impl Loaded {
     fn read(source: &Source, who: &Who) -> Result<Loaded, TrustError> {
-        // The stamps first: what is written meanwhile is read again.
+        // Take the stamps before reading, so that a concurrent change causes another reload.
         let stamps = source.stamps();
         let file = match source {
             Source::File(file) => file,
@@ -277,7 +278,7 @@ impl Loaded {
     }
 }
 
-/// The secrets in a file.
+/// Reads the cluster secrets in a file.
 pub(crate) fn secrets_in(file: &Path) -> Result<Vec<Secret>, TrustError> {
     Secret::read(&text_of(file)?).map_err(|why| TrustError::Malformed {
         file: file.display().to_string(),
@@ -285,10 +286,10 @@ pub(crate) fn secrets_in(file: &Path) -> Result<Vec<Secret>, TrustError> {
     })
 }
 
-/// The secret that a file shows to others, as its line: for a node that has been invited.
+/// Returns the active (first) secret of a file in its text form, to send to an invited node.
 ///
 /// # Errors
-/// The file cannot be read, or holds none.
+/// The file is unreadable or contains no secret.
 pub fn first_secret(file: &Path) -> Result<String, TrustError> {
     let secrets = secrets_in(file)?;
     let first = secrets.first().map(Secret::line);
@@ -298,10 +299,10 @@ pub fn first_secret(file: &Path) -> Result<String, TrustError> {
     })
 }
 
-/// By what the PostgreSQL servers of the cluster with this file's secrets are known, in PEM.
+/// Returns the PostgreSQL server CA certificates for the secrets in `file`, in PEM format.
 ///
 /// # Errors
-/// The file cannot be read, or holds none.
+/// The file is unreadable or contains no secret.
 pub fn authorities_of_servers(file: &Path) -> Result<String, TrustError> {
     let authorities = secrets_in(file)?;
     let pem = |secret: &Secret| Ok(Authority::of_servers(secret)?.certificate().pem());
@@ -315,7 +316,7 @@ fn text_of(file: &Path) -> Result<String, TrustError> {
     })
 }
 
-/// A user's name in the form that a certificate's name has.
+/// Reduces a user name to a DNS label for use in a certificate.
 fn as_label(name: &str) -> String {
     let plain = name.chars().map(|c| c.to_ascii_lowercase());
     let plain: String = plain.filter(char::is_ascii_alphanumeric).take(40).collect();
@@ -359,13 +360,14 @@ fn server_config(
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)?;
-    // Whoever comes again proves anew who it is: an access may have ended meanwhile.
+    // Disable session resumption, so that every connection is authenticated again. A credential may have expired
+    // meanwhile.
     config.send_tls13_tickets = 0;
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
     Ok(Arc::new(config))
 }
 
-/// The same error in words that say what to do.
+/// Rewords common handshake errors to state their cause.
 fn explained(error: io::Error) -> io::Error {
     use rustls::Error;
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());

@@ -1,4 +1,4 @@
-//! TLS for whoever asks, with a certificate that people have given: nobody has to prove anything.
+//! Optional TLS with a certificate that the operator supplies. Clients are not authenticated.
 
 use crate::TrustError;
 use crate::pem::{certificates, private_key, stamp};
@@ -13,25 +13,25 @@ use tokio_rustls::{TlsAcceptor, server};
 
 /// The first byte of a TLS connection: a handshake record.
 const HANDSHAKE: u8 = 22;
-/// Somebody who says nothing for so long is not waited for.
 const PATIENCE: Duration = Duration::from_secs(5);
 
+/// Accepts TLS and plaintext connections on the same port.
 pub struct Door {
     files: [PathBuf; 2],
     loaded: RwLock<(Vec<crate::pem::Stamp>, Arc<ServerConfig>)>,
 }
 
-/// Who has come in.
+/// An accepted connection.
 pub enum Visit {
     Plain(TcpStream),
     Tls(Box<server::TlsStream<TcpStream>>),
 }
 
 impl Door {
-    /// Reads a certificate, with the steps to its authority behind it, and its key.
+    /// Loads a certificate, followed by any intermediates, and its key.
     ///
     /// # Errors
-    /// One of the files cannot be used.
+    /// One of the files is unreadable or invalid.
     pub fn open(certificate: &Path, key: &Path) -> Result<Door, TrustError> {
         let files = [certificate.to_owned(), key.to_owned()];
         Ok(Door {
@@ -40,7 +40,8 @@ impl Door {
         })
     }
 
-    /// Takes over what the files say by now; says whether that is news. What was there before goes on while they cannot be used.
+    /// Reloads the files if they have changed, and returns whether they had. After an error, the previous certificate
+    /// remains in use.
     ///
     /// # Errors
     /// As [`Door::open`].
@@ -54,10 +55,10 @@ impl Door {
         Ok(true)
     }
 
-    /// Who speaks no TLS is let in as well.
+    /// Performs the TLS handshake if the client starts one, and otherwise accepts plaintext.
     ///
     /// # Errors
-    /// The connection broke, or was silent.
+    /// The connection broke or timed out.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<Visit> {
         let config = Arc::clone(&self.loaded.read().unwrap_or_else(PoisonError::into_inner).1);
         let greeted = async {
@@ -78,7 +79,7 @@ impl Door {
 fn read(
     [certificate, key]: &[PathBuf; 2],
 ) -> Result<(Vec<crate::pem::Stamp>, Arc<ServerConfig>), TrustError> {
-    // The stamps first: what is written meanwhile is read again.
+    // Take the stamps before reading, so that a concurrent change causes another reload.
     let stamps = vec![stamp(certificate), stamp(key)];
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()?

@@ -1,4 +1,4 @@
-//! Access for people: a file with a certificate, its key, and whom to believe.
+//! User credentials: a file with a certificate, its key and the cluster's CA certificates.
 
 use crate::authority::Authority;
 use crate::caller::Caller;
@@ -9,18 +9,19 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::path::Path;
 use std::time::SystemTime;
 
-/// What the file of an access holds.
+/// The contents of a credential file.
 pub(crate) struct Grant {
     pub certificate: CertificateDer<'static>,
     pub key: PrivateKeyDer<'static>,
-    /// The cluster's authorities.
+    /// The cluster's CA certificates.
     pub authorities: Vec<CertificateDer<'static>>,
 }
 
-/// Makes a file that lets its owner do what `role` may, until `until`, with the secret in the file `secret`.
+/// Issues a credential for `name` with `role` that expires at `until`, and returns the content of its file. `secret` is
+/// the path of the cluster secret.
 ///
 /// # Errors
-/// The secret cannot be used, or `name` can be nobody's.
+/// The secret is unusable, `name` is invalid, or `role` cannot be granted.
 pub fn grant(secret: &Path, name: &str, role: Role, until: SystemTime) -> Result<String, TrustError> {
     if !is_credential_name(name) || !Role::GRANTED.contains(&role) {
         return Err(TrustError::Name(name.to_owned()));
@@ -50,7 +51,7 @@ pub fn is_credential_name(name: &str) -> bool {
 }
 
 impl Grant {
-    /// `None` if the text is of another kind.
+    /// Parses a credential file. Returns `None` if the text is not in PEM format.
     pub fn read(text: &str) -> Option<Result<Grant, String>> {
         text.contains("-----BEGIN ").then(|| {
             let wrong = |what: &str, error: &dyn std::fmt::Display| {

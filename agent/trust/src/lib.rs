@@ -1,8 +1,8 @@
-//! Who belongs to a cluster, and how that is proved.
+//! Authentication of a cluster's nodes and users.
 //!
-//! All nodes have one secret. The rest follows from it: an authority, and a certificate that each process issues to itself
-//! when it starts, so that nothing has to be renewed and nothing runs out. Who is no administrator gets a certificate of the
-//! same authority, with a role and an end ([`grant`]). Connections speak TLS 1.3, and both sides prove themselves.
+//! All nodes share one secret, from which the cluster's certificate authority (CA) is derived. Each process issues
+//! itself a certificate at startup, so nothing expires or needs renewal. Users without the secret get a certificate
+//! from the same CA, with a role and an expiration time ([`grant`]). Connections use mutual TLS 1.3.
 
 mod authority;
 mod caller;
@@ -30,7 +30,7 @@ pub use trust::{Trust, refused};
 /// An invitation for this name can be used by any number of nodes until it expires.
 pub const ANY_NODE: &str = "any-node";
 
-/// Why somebody cannot be trusted, or cannot prove who it is.
+/// An error in loading, issuing or verifying secrets and credentials.
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {
     #[error(

@@ -1,4 +1,4 @@
-//! Files in PEM.
+//! Reads PEM files and detects changes to them.
 
 use crate::TrustError;
 use rustls::pki_types::pem::PemObject;
@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::time::SystemTime;
 
-/// Tells one content of a file from the next, without reading it.
+/// A file's modification time and size, which detect a change without reading the file.
 pub(crate) type Stamp = Option<(SystemTime, u64)>;
 
 pub(crate) fn stamp(file: &Path) -> Stamp {

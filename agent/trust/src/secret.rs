@@ -1,24 +1,26 @@
+//! The cluster secret and its text format.
+
 use crate::TrustError;
 use ring::digest;
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use std::fmt;
 
-/// What its name says to people, and to programs that look for secrets in the wrong places.
+/// Makes a secret recognizable to users and to secret scanners.
 const PREFIX: &str = "pgctl_secret_1_";
 const LENGTH: usize = 32;
-/// Bytes of a checksum behind it: a line that was copied in part is told from one of another cluster.
+/// The length of the trailing checksum, which distinguishes a damaged copy from another cluster's secret.
 const CHECK: usize = 4;
 
-/// What all nodes of a cluster have, and nobody else.
+/// The cluster secret, which all nodes of a cluster share.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; LENGTH]);
 
 impl Secret {
-    /// A new one.
+    /// Generates a random secret.
     ///
     /// # Errors
-    /// There are no random numbers.
+    /// The operating system provided no random numbers.
     pub fn generate() -> Result<Secret, TrustError> {
         let mut bytes = [0; LENGTH];
         SystemRandom::new()
@@ -27,11 +29,11 @@ impl Secret {
         Ok(Secret(bytes))
     }
 
-    /// The secrets of a file's content, one on each line, beside comments and empty lines. The first is used; the others are
-    /// accepted from others.
+    /// Parses a secret file: one secret per line, ignoring comments and empty lines. The first secret is the active
+    /// one, and the others are accepted from peers.
     ///
     /// # Errors
-    /// What is wrong, without any of the content.
+    /// The message describes the problem without quoting the content.
     pub fn read(text: &str) -> Result<Vec<Secret>, String> {
         let lines = text.lines().map(str::trim).enumerate();
         let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
@@ -63,14 +65,14 @@ impl Secret {
         Ok(Secret(own))
     }
 
-    /// The line that [`Secret::read`] reads. Show it to nobody.
+    /// Returns the text form that [`Secret::read`] parses. It must never be logged or displayed.
     #[must_use]
     pub fn line(&self) -> String {
         let digits = self.0.iter().copied().chain(checksum(&self.0));
         digits.fold(PREFIX.to_owned(), |line, byte| format!("{line}{byte:02x}"))
     }
 
-    /// A key for one purpose. It tells nothing about the secret, or about the key for another purpose.
+    /// Derives a key for one purpose. The key reveals nothing about the secret or about the keys for other purposes.
     pub(crate) fn key_for(&self, purpose: &str) -> [u8; 32] {
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), purpose.as_bytes());
         let mut key = [0; 32];

@@ -1,4 +1,4 @@
-//! Certificates for the PostgreSQL servers of a cluster, so that clients and standbys know whom they talk to.
+//! Certificates for a cluster's PostgreSQL servers, so that clients and standbys can verify them.
 
 use crate::authority::{Authority, named};
 use crate::{Secret, TrustError};
@@ -8,26 +8,27 @@ use rcgen::{
     PKCS_ECDSA_P256_SHA256, SanType,
 };
 
-/// What a server shows, and by what others know it; all in PEM.
+/// A server's certificate chain, its key and the CA certificates, all in PEM format.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ServerCertificate {
     /// The server's certificate, followed by intermediates that lead to each CA in `authorities`.
     pub chain: String,
     pub key: String,
-    /// Of every secret that is believed: the same on all nodes.
+    /// The CA certificate of every accepted secret. It is the same on all nodes.
     pub authorities: String,
 }
 
 impl ServerCertificate {
-    /// One for a server that is reached by these names and addresses. It has no end.
+    /// Issues a certificate for a server with these host names and addresses. It does not expire.
     pub(crate) fn issue(secrets: &[Secret], names: &[String]) -> Result<ServerCertificate, TrustError> {
         let authorities = secrets
             .iter()
             .map(Authority::of_servers)
             .collect::<Result<Vec<_>, TrustError>>()?;
         let first = authorities.first().ok_or(TrustError::Random)?;
-        // The authority's key is made of the secret, which only Ed25519 allows for. A password that is bound to its connection (SCRAM-PLUS)
-        // goes by the hash with which the server's own certificate was signed, and Ed25519 names none: so a key of another kind signs it.
+        // The CA key is Ed25519, because it must be derived from the secret. SCRAM channel binding uses the hash
+        // function of the server certificate's signature, and Ed25519 defines none. An ECDSA intermediate therefore
+        // signs the server certificate.
         let between = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut params = CertificateParams::default();
         params.distinguished_name = named("pgctl server");
@@ -47,7 +48,7 @@ impl ServerCertificate {
 
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut params = CertificateParams::new(names)?;
-        // libpq before version 15 looks for an address among the names.
+        // libpq before version 15 matches an IP address only against DNS names.
         let addresses = names
             .iter()
             .filter(|name| name.parse::<std::net::IpAddr>().is_ok());

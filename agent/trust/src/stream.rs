@@ -1,3 +1,5 @@
+//! A TCP stream with or without TLS.
+
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -5,7 +7,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
-/// A connection whose ends have proved who they are, or have not been asked.
+/// A mutually authenticated TLS connection, or an unauthenticated plaintext one.
 pub enum Stream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),

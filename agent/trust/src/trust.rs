@@ -1,4 +1,4 @@
-//! Which connections a process makes, and which it takes.
+//! The policy for outgoing and incoming connections: mutual TLS, plaintext or both.
 
 use crate::{Caller, Credentials, Stream};
 use std::error::Error;
@@ -8,31 +8,31 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// By default nobody is asked for anything, and nothing is shown.
+/// A process's connection policy. The default is plaintext without authentication.
 #[derive(Clone, Default)]
 pub struct Trust {
-    /// `None`: the process has no secret.
+    /// `None` if the process has no secret or credential.
     pub credentials: Option<Arc<Credentials>>,
-    /// Whether it also talks to those that have none: while not every agent of the cluster has the secret.
+    /// Whether plaintext is also allowed. This is needed while some agents of the cluster do not have the secret yet.
     pub plaintext: bool,
 }
 
-/// Somebody who says nothing for so long is not waited for.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// The first byte of a TLS connection: a handshake record.
 const HANDSHAKE: u8 = 22;
 
 impl Trust {
-    /// Whether somebody who proves nothing is let in.
+    /// Returns whether unauthenticated clients are accepted.
     #[must_use]
     pub fn lets_strangers_in(&self) -> bool {
         self.credentials.is_none() || self.plaintext
     }
 
-    /// A connection to an agent; `dial` opens one, twice where the first attempt shows that the agent speaks no TLS.
+    /// Connects to an agent. `dial` opens a TCP connection, and is called again for the plaintext fallback if TLS
+    /// fails.
     ///
     /// # Errors
-    /// There is none, or the other end is not trusted.
+    /// The agent is unreachable or not trusted.
     pub async fn connect<F>(&self, dial: impl Fn() -> F) -> io::Result<Stream>
     where
         F: Future<Output = io::Result<TcpStream>>,
@@ -43,7 +43,7 @@ impl Trust {
         };
         match credentials.connect(stream).await {
             Ok(stream) => Ok(Stream::Tls(Box::new(stream.into()))),
-            // An agent with another secret is not talked to in any way.
+            // Never fall back to plaintext with an agent that has a different secret.
             Err(error) if self.plaintext && error.kind() != io::ErrorKind::PermissionDenied => {
                 dial().await.map(Stream::Plain)
             }
@@ -51,10 +51,10 @@ impl Trust {
         }
     }
 
-    /// Finds out who has connected.
+    /// Authenticates an incoming connection, and returns the client's identity.
     ///
     /// # Errors
-    /// It is nobody who is let in.
+    /// The client was rejected, or the handshake timed out.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<(Stream, Caller)> {
         let Some(credentials) = &self.credentials else {
             return Ok((Stream::Plain(stream), Caller::unasked()));
@@ -81,13 +81,13 @@ impl Trust {
     }
 }
 
-/// What somebody without a secret is told; older versions of `pgctl` show it as well.
-/// Released clients match this text, so it must not change.
+/// The message for plaintext clients, which older versions of `pgctl` display. Released clients match this text, so it
+/// must not change.
 const REFUSAL: &str = "this agent talks only to those who have the secret of its cluster: \
                        run pgctl on a node as root, or name the file with --secret-file";
 
-/// What an agent has said to somebody whom it did not let in, if that is what `error` comes from: with TLS 1.3 a client believes
-/// to be let in until the first answer.
+/// Returns a message for the user if `error` was caused by an agent rejecting the client. With TLS 1.3, the client
+/// learns of a rejection only from the first response, not from the handshake.
 #[must_use]
 pub fn refused(error: &(dyn Error + 'static)) -> Option<&'static str> {
     const ANSWERS: [(&str, &str); 3] = [
@@ -113,7 +113,7 @@ pub fn refused(error: &(dyn Error + 'static)) -> Option<&'static str> {
         .next()
 }
 
-/// Says so as an HTTP/2 server does that ends a connection (RFC 9113, 6.8): GOAWAY with INADEQUATE_SECURITY.
+/// Rejects a plaintext client with an HTTP/2 GOAWAY frame that has the code INADEQUATE_SECURITY (RFC 9113, 6.8).
 async fn refuse(mut stream: TcpStream) -> io::Result<()> {
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let length = u32::try_from(8 + REFUSAL.len()).unwrap_or(8).to_be_bytes();
@@ -123,7 +123,7 @@ async fn refuse(mut stream: TcpStream) -> io::Result<()> {
     frames.extend(REFUSAL.as_bytes());
     stream.write_all(&frames).await?;
     stream.shutdown().await?;
-    // To close with unread bytes would reset the connection, and take the answer back.
+    // Closing with unread bytes would reset the connection, and the client could lose the message.
     let mut unread = [0; 1_024];
     while stream.read(&mut unread).await? > 0 {}
     Ok(())
@@ -148,7 +148,7 @@ mod tests {
     const ONE: &str = "pgctl_secret_1_0000000000000000000000000000000000000000000000000000000000000000\
                        66687aad";
 
-    /// Whether a byte passes from one to the other, and whether it was hidden.
+    /// Exchanges one byte between `client` and `server`, and returns whether the connection was encrypted.
     async fn meet(client: &Trust, server: &Trust) -> Result<bool, String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound");
@@ -157,7 +157,7 @@ mod tests {
                 let (stream, _) = listener.accept().await.expect("a connection");
                 if let Ok((mut stream, _)) = server.accept(stream).await {
                     let mut byte = [0];
-                    // A TLS hello to a server without a secret is no greeting either.
+                    // A server without a secret must not mistake a TLS hello for the expected byte.
                     if stream.read_exact(&mut byte).await.is_ok() && byte == *b"P" {
                         stream.write_all(b"!").await.expect("written");
                         let _ = stream.read(&mut byte).await;

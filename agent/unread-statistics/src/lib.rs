@@ -1,9 +1,9 @@
-//! Histograms that keep nothing.
+//! A stand-in for the `base2histogram` crate that records nothing.
 //!
-//! openraft counts how large its batches are and how long each stage of an entry takes, and shows the figures to whoever
-//! asks for its runtime statistics. Nothing here does. The library that it counts with (`base2histogram` 0.2.3) makes its
-//! tables for every bucket width at the first use and keeps them for ever: 26 MiB, two thirds of what an agent took.
-//! This crate has the same names, and records nothing; the agent's own metrics are made elsewhere.
+//! openraft records batch sizes and stage latencies for its runtime statistics, which pgctl never reads.
+//! `base2histogram` 0.2.3 builds tables for every bucket width on first use and never frees them. They take 26 MiB,
+//! which would be two thirds of an agent's memory. This crate provides the same API without that cost. The agent's own
+//! metrics do not depend on it.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -15,7 +15,6 @@ pub struct Histogram<T = ()> {
 }
 
 impl<T> Histogram<T> {
-    /// An empty histogram.
     #[must_use]
     pub fn new() -> Histogram<T> {
         Histogram {
@@ -23,13 +22,13 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// Forgets `value`.
+    /// Discards the sample.
     pub fn record(&mut self, _value: u64) {}
 
-    /// Forgets `value`, however often it came.
+    /// Discards the samples.
     pub fn record_n(&mut self, _value: u64, _count: u64) {}
 
-    /// The percentiles of no samples.
+    /// Returns all-zero percentiles.
     #[must_use]
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats::default()
@@ -57,18 +56,17 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// A chart of nothing.
+/// A chart that is always empty.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct AsciiChart;
 
 impl AsciiChart {
-    /// An empty chart.
     #[must_use]
     pub fn new() -> AsciiChart {
         AsciiChart
     }
 
-    /// The same chart: there is nothing to add.
+    /// Returns the chart unchanged.
     #[must_use]
     pub fn add<T>(self, _name: impl Into<String>, _histogram: Histogram<T>) -> AsciiChart {
         self

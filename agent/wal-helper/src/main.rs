@@ -1,4 +1,4 @@
-//! `pgctl-wal`: what PostgreSQL runs as `archive_command`, and as `restore_command` where an agent serves the WAL.
+//! `pgctl-wal`, which PostgreSQL runs as `archive_command`, and as `restore_command` if an agent serves the WAL.
 //!
 //! ```text
 //! pgctl-wal SOCKET push %p
@@ -7,14 +7,18 @@
 //! pgctl-wal SOCKET get-or-wait %f %p
 //! ```
 //!
-//! It asks the agent over its Unix socket and has nothing else in it: no configuration, no TLS, no store.
+//! It only relays the request to the agent's Unix socket, and has no configuration, TLS or store access. The exit codes
+//! are:
 //!
-//! A push ends with 0 only when the agent has said that the file is durable, and never above 125, which would end the
-//! server's archiver. A get ends with 0 when the whole file is in place, with 1 when it is known not to be there, and
-//! otherwise with 200: the server then stops, instead of taking an outage for the end of all WAL. On a standby that follows
-//! a primary 200 would end the server as well, and 1 makes it go on by streaming: that is what `get-or-stream` is for. It
-//! also asks another question: the agent then answers from memory, because a server that waits here neither streams nor is
-//! promoted. `get-or-wait` is for a server that is restored as a standby: after 1 it asks again, for as long as it takes.
+//! * `push` exits with 0 only after the agent has confirmed that the file is durable. It never exceeds 125, which would
+//!   terminate the server's archiver.
+//! * `get` exits with 0 when the whole file is in place, with 1 if it is known not to exist, and otherwise with 200.
+//!   The server then stops, instead of mistaking an outage for the end of the WAL.
+//! * `get-or-stream` is for a standby that follows a primary. It exits with 1 instead of 200, so that the server falls
+//!   back to streaming. The agent answers it from memory, because a server that waits here can neither stream nor be
+//!   promoted.
+//! * `get-or-wait` is for a server that is restored as a standby. It also exits with 1 on errors, after which the
+//!   server retries indefinitely.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -23,17 +27,17 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// The agent bounds its own work; this is for one that hangs.
+/// The agent limits its own work, so this timeout only matters if it hangs.
 const ANSWER: Duration = Duration::from_secs(75);
-/// The same for a standby, which the agent answers at once.
+/// The timeout for a standby, whose requests the agent answers immediately.
 const ANSWER_TO_STANDBY: Duration = Duration::from_secs(10);
-/// The agent said no, or could not be asked: the server keeps the file and asks again.
+/// The agent refused or was unreachable. The server keeps the file and retries.
 const FAILED: u8 = 1;
-/// The command line makes no sense.
+/// The command line is invalid.
 const USAGE: u8 = 2;
-/// It is known not to be there.
+/// The file is known not to exist.
 const ABSENT: u8 = 1;
-/// Recovery must not go on as if it were not there.
+/// Stops recovery, which must not continue as if the file did not exist.
 const STOP: u8 = 200;
 
 fn main() -> ExitCode {
@@ -73,7 +77,7 @@ fn main() -> ExitCode {
         }
         _ => {
             complain("usage: pgctl-wal SOCKET push %p | get %f %p | get-or-stream %f %p | get-or-wait %f %p");
-            // Also for a get: the server must not end its recovery because of a typing mistake.
+            // A mistyped `get` must stop the server too, instead of ending its recovery.
             return ExitCode::from(if words.get(1) == Some(&"get") { STOP } else { USAGE });
         }
     };
@@ -98,7 +102,7 @@ fn get(socket: &Path, question: &str, path: &Path, within: Duration, otherwise: 
     match fetch(socket, question, path, within) {
         Ok(true) => 0,
         Ok(false) => ABSENT,
-        // A standby asks several times a second; there its agent says what is wrong, and not the server's log.
+        // A standby asks several times a second, so its errors go to the agent's log and not to the server's.
         Err(_) if otherwise == ABSENT => ABSENT,
         Err(error) => {
             complain(&format!(
@@ -109,7 +113,7 @@ fn get(socket: &Path, question: &str, path: &Path, within: Duration, otherwise: 
     }
 }
 
-/// Whether the file is there; it is in place then.
+/// Fetches a file into `path`. Returns `false` if it does not exist.
 fn fetch(socket: &Path, question: &str, path: &Path, within: Duration) -> Result<bool, String> {
     let (answer, mut rest) = ask(socket, question, within)?;
     if answer == "absent" {
@@ -132,13 +136,13 @@ fn fetch(socket: &Path, question: &str, path: &Path, within: Duration) -> Result
         })
         .and_then(|()| std::fs::rename(&unfinished, path).map_err(|error| error.to_string()));
     if copied.is_err() {
-        // What is left of it is of no use, and in nobody's way if it cannot be removed.
+        // A leftover temporary file is harmless if it cannot be removed.
         let _ = std::fs::remove_file(&unfinished);
     }
     copied.map(|()| true)
 }
 
-/// The first line of the agent's answer, and what follows.
+/// Sends a request. Returns the first line of the reply, and a reader for the rest.
 fn ask(socket: &Path, question: &str, within: Duration) -> Result<(String, BufReader<UnixStream>), String> {
     if question.contains('\n') {
         return Err("file name contains a line break".to_owned());
@@ -149,7 +153,7 @@ fn ask(socket: &Path, question: &str, within: Duration) -> Result<(String, BufRe
             socket.display()
         )
     };
-    // To connect takes no time or fails: the socket is on this machine.
+    // Connecting needs no timeout, because the socket is local.
     let mut stream = UnixStream::connect(socket).map_err(at)?;
     stream.set_read_timeout(Some(within)).map_err(at)?;
     stream.set_write_timeout(Some(within)).map_err(at)?;
@@ -164,6 +168,6 @@ fn ask(socket: &Path, question: &str, within: Duration) -> Result<(String, BufRe
 }
 
 fn complain(what: &str) {
-    // The server's log; if that is gone nobody can be told.
+    // Standard error is the server's log. A failure to write it cannot be reported.
     let _ = writeln!(std::io::stderr(), "pgctl-wal: {what}");
 }

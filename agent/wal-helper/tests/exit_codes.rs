@@ -1,5 +1,6 @@
-//! What PostgreSQL makes of an exit code decides over data, so each one is tested: 0 for a push only with the agent's word, never
-//! more than 125; for a get 1 only with the agent's word, and 200 for everything that is in doubt.
+//! Tests every exit code, because PostgreSQL's reaction to it can lose data. `push` exits with 0 only if the agent
+//! confirms, and never above 125. `get` exits with 1 only if the agent reports the file as absent, and with 200 in any
+//! doubt.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;
@@ -16,14 +17,14 @@ fn helper(arguments: &[&str]) -> Option<i32> {
     done.status.code()
 }
 
-/// An agent that answers one question with `answer`, and gives the question.
+/// Starts a fake agent that answers one request with `answer`. Its thread returns the request.
 fn agent(socket: &Path, answer: &'static [u8]) -> thread::JoinHandle<String> {
     let listener = UnixListener::bind(socket).expect("a socket");
     thread::spawn(move || {
         let (stream, _) = listener.accept().expect("a question");
         let mut question = String::new();
         BufReader::new(&stream).read_line(&mut question).expect("a line");
-        // Whoever asked may be gone already.
+        // The client may already have disconnected.
         let _ = (&stream).write_all(answer);
         question
     })
@@ -55,7 +56,7 @@ fn a_push_is_done_only_with_the_agents_word() {
     }
 }
 
-/// What the agent answers; the exit codes of `get` and `get-or-stream`; what is in the file then.
+/// The agent's reply, the exit codes of `get` and `get-or-stream`, and the resulting file content.
 type Case = (&'static [u8], i32, i32, Option<&'static [u8]>);
 
 #[test]
@@ -120,7 +121,7 @@ fn a_helper_that_is_told_to_end_dies_of_it() {
             .args((verb != "push").then_some(&into))
             .spawn()
             .expect("it runs");
-        // It has asked, and waits for an answer that never comes.
+        // The helper sends its request, and waits for a reply that never comes.
         let (stream, _) = silent.accept().expect("a question");
         let mut question = String::new();
         BufReader::new(&stream).read_line(&mut question).expect("a line");

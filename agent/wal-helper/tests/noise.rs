@@ -1,4 +1,4 @@
-//! An agent that answers rubbish: PostgreSQL must never be told that WAL is safe, or that there is none, without the agent's word.
+//! Fuzzes the agent's replies. Without a valid reply, the helper must never report a file as archived or as absent.
 
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -33,7 +33,7 @@ fn helper(arguments: &[&str]) -> Option<i32> {
     done.status.code()
 }
 
-/// Answers two questions with the same.
+/// Starts a fake agent that answers two requests with the same reply.
 fn agent(socket: &Path, answer: Vec<u8>) -> thread::JoinHandle<()> {
     let listener = UnixListener::bind(socket).expect("a socket");
     thread::spawn(move || {
@@ -41,7 +41,7 @@ fn agent(socket: &Path, answer: Vec<u8>) -> thread::JoinHandle<()> {
             let (stream, _) = listener.accept().expect("a question");
             let mut question = String::new();
             BufReader::new(&stream).read_line(&mut question).expect("a line");
-            // Whoever asked may be gone already.
+            // The client may already have disconnected.
             let _ = (&stream).write_all(&answer);
         }
     })

@@ -1,4 +1,4 @@
-//! What of the agent archives and backs up, with a server that no agent has made.
+//! Runs the agent's archiving and backup code as a standalone process, against a server that no agent manages.
 
 use agent_archive::{Archive, ArchiveConfig, Sight};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// The name under which the line lies in the repository.
+/// The cluster name used in the repository.
 pub const CLUSTER: &str = "bench";
 
 #[derive(clap::Args)]
@@ -45,7 +45,7 @@ impl Args {
     }
 }
 
-/// Where `pgctl-wal` asks.
+/// Returns the path of the socket that `pgctl-wal` connects to.
 pub fn socket(sockets: &Path) -> PathBuf {
     sockets.join("archiver")
 }
@@ -87,7 +87,7 @@ pub fn run(args: &Args) -> Result<()> {
         .max_blocking_threads(6)
         .enable_all()
         .build()?;
-    // Each line asks for a backup of that name.
+    // Each input line requests a backup with that ID.
     for line in std::io::stdin().lines() {
         let said = match runtime.block_on(back_up(&args.repository(), &source, line?)) {
             Ok(()) => "done".to_owned(),
@@ -98,7 +98,7 @@ pub fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// As the agent does it: the server's archive into the repository, and then the WAL that it needs is waited for.
+/// Takes a backup as the agent does: streams the base backup into the repository, then waits until its WAL is archived.
 async fn back_up(repository: &RepositoryConfig, source: &Server, id: String) -> Result<()> {
     let said = |error: String| anyhow::anyhow!(error);
     let facts = source.facts().await.map_err(said)?;
@@ -128,7 +128,7 @@ async fn back_up(repository: &RepositoryConfig, source: &Server, id: String) -> 
     Ok(())
 }
 
-/// A server that runs, for the archive.
+/// The running server, as a [`BackupSource`].
 struct Server {
     data: PathBuf,
     programs: PathBuf,
@@ -137,7 +137,7 @@ struct Server {
 }
 
 impl Server {
-    /// The control file's first bytes: which database cluster it is.
+    /// Reads the system identifier from the first bytes of `pg_control`.
     fn system_id(&self) -> Option<SystemId> {
         let control = std::fs::read(self.data.join("global/pg_control")).ok()?;
         let first: [u8; 8] = control.get(..8)?.try_into().ok()?;

@@ -1,4 +1,5 @@
-//! Barman, as it backs up over the replication protocol. It has no archiver that compresses beside the server's, so its drain is not measured.
+//! Runs Barman, backing up over the replication protocol. Barman has no archiver that compresses on the database host,
+//! so its WAL archiving is not measured.
 
 use crate::contestants::{Contestant, Helpers};
 use crate::measure::Samples;
@@ -13,7 +14,7 @@ pub struct Barman {
 }
 
 impl Barman {
-    /// `None` where it is not installed.
+    /// Writes the configuration. Returns `None` if Barman is not installed.
     pub fn new(ground: &Ground) -> Result<Option<Barman>> {
         if Command::new("barman").arg("--version").output().is_err() {
             return Ok(None);
@@ -79,7 +80,7 @@ impl Contestant for Barman {
     }
 
     fn meet(&self, ground: &Ground) -> Result<()> {
-        // It backs nothing up before it has seen a segment.
+        // Barman refuses to back up until it has received a WAL segment.
         ground.run(
             self.command()
                 .args(["switch-wal", "--force", "--archive", "bench"]),

@@ -1,4 +1,5 @@
-//! Who is compared: each archives, backs up and restores, with two workers, Zstandard at level 3, and everything flushed.
+//! The backup tools under comparison. Each archives, backs up and restores with two workers and Zstandard level 3, and
+//! flushes all output to disk.
 
 use crate::archiver::CLUSTER;
 use crate::measure::{Samples, peak_mib};
@@ -16,21 +17,21 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// What is measured of a helper when it is ended.
+/// Names of the metrics for a helper's peak memory, which is read when the helper is stopped.
 pub const PEAK_OF_A_DRAIN: &str = "peak memory of a drain, MiB";
 pub const PEAK_OF_A_BACKUP: &str = "peak memory of a backup, MiB";
 pub const PEAK_UNDER_LOAD: &str = "peak memory under load, MiB";
 
-/// Under these names their figures are noted.
+/// The names under which each tool's results are recorded.
 pub const PGCTL: &str = "pgctl";
 pub const PGCTL_ENCRYPTED: &str = "pgctl, encrypted";
 pub const PGBACKREST: &str = "pgBackRest";
 pub const PGBACKREST_ENCRYPTED: &str = "pgBackRest, encrypted";
 
-/// What runs beside the server.
+/// The process that a tool runs alongside the server, if any.
 pub type Helpers = Option<Child>;
 
-/// The next line that a helper writes; it writes no more than it is asked for.
+/// Reads one line from the helper, which writes only in reply to a request.
 fn answer(child: &mut Child) -> Result<String> {
     let output = child.stdout.as_mut().context("it has a pipe")?;
     let mut line = Vec::new();
@@ -43,17 +44,17 @@ fn answer(child: &mut Child) -> Result<String> {
 
 pub trait Contestant {
     fn name(&self) -> &'static str;
-    /// The folder below the ground that it writes into.
+    /// Returns the name of the tool's repository directory within the workspace.
     fn repository(&self) -> &'static str;
     fn archive_command(&self, ground: &Ground) -> Result<String>;
-    /// Makes an empty repository.
+    /// Creates an empty repository.
     fn prepare(&self, ground: &Ground, data: &Path) -> Result<()>;
-    /// Starts what must run before the server.
+    /// Starts the helper process that must run before the server starts.
     fn begin(&self, ground: &Ground, data: &Path) -> Result<Helpers>;
-    /// Ends it, and waits for whatever else was started.
+    /// Stops the helper and waits for any other processes that the tool started.
     fn end(&self, ground: &Ground, helpers: Helpers, peak: &'static str, samples: &mut Samples)
     -> Result<()>;
-    /// What it wants of a server that has just been started, before anything is measured.
+    /// Performs unmeasured setup after the server has started.
     fn meet(&self, _: &Ground) -> Result<()> {
         Ok(())
     }
@@ -61,10 +62,10 @@ pub trait Contestant {
     fn restore(&self, ground: &Ground, into: &Path, samples: &mut Samples) -> Result<()>;
 }
 
-/// What of the agent archives, by `pgctl-wal`; and `pgctl restore`.
+/// The agent's archiver with `pgctl-wal`, and `pgctl restore`.
 pub struct Pgctl {
     config: PathBuf,
-    /// Of a repository that is encrypted (AES-256-GCM).
+    /// The key file, if the repository is encrypted (AES-256-GCM).
     key_file: Option<PathBuf>,
 }
 
@@ -148,7 +149,7 @@ impl Contestant for Pgctl {
             samples.add(peak, self.name(), mib);
         }
         kill(Pid::from_raw(i32::try_from(child.id())?), Signal::SIGTERM)?;
-        // Somebody may have waited for it already.
+        // The child may already have been reaped.
         let _ = child.wait();
         Ok(())
     }
@@ -267,7 +268,7 @@ impl Contestant for PgBackRest {
     }
 
     fn end(&self, ground: &Ground, _: Helpers, _: &'static str, _: &mut Samples) -> Result<()> {
-        // Its workers live on for a moment, and hold a lock.
+        // pgBackRest's workers keep running briefly and hold a lock.
         let begun = Instant::now();
         loop {
             crate::measure::reap();

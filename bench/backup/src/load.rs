@@ -1,4 +1,4 @@
-//! What clients and the archive feel while WAL comes at a steady pace: how long transactions take, and how long segments wait.
+//! Measures transaction latency and archiving delay while WAL is generated at a steady rate.
 
 use crate::contestants::{Contestant, PEAK_UNDER_LOAD};
 use crate::measure::Samples;
@@ -11,20 +11,20 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 const SEGMENTS_A_SECOND: u64 = 5;
-/// Of the transactions that the server can do.
+/// The fraction of the server's maximum transaction rate to apply.
 const SHARE: f64 = 0.6;
-/// How often it is looked which segments wait.
+/// How often to list the segments that are waiting to be archived.
 const LOOK: Duration = Duration::from_millis(5);
 const CLIENTS: [&str; 4] = ["-c", "4", "-j", "1"];
 
-/// A load that is the same for everybody.
+/// A workload that is identical for every tool.
 pub struct Load {
     seconds: u32,
     transactions_a_second: f64,
 }
 
 impl Load {
-    /// Finds out how much the server can do.
+    /// Measures the server's maximum transaction rate and derives the workload from it.
     pub fn find(ground: &Ground, seconds: u32) -> Result<Load> {
         let data = ground.without_backlog("true")?;
         ground.start(&data)?;
@@ -46,7 +46,7 @@ impl Load {
         })
     }
 
-    /// With an archiver that does nothing.
+    /// Runs the workload with an `archive_command` that does nothing.
     pub fn on_nobody(&self, ground: &Ground, samples: &mut Samples) -> Result<()> {
         let data = ground.without_backlog("true")?;
         self.put(ground, &data, NOTHING, samples)
@@ -71,12 +71,12 @@ impl Load {
         Ok(())
     }
 
-    /// Milliseconds of each transaction, and those for which each segment waited.
+    /// Returns the latency of each transaction and the archiving delay of each segment, in milliseconds.
     fn felt(&self, ground: &Ground, data: &Path) -> Result<(Vec<f64>, Vec<f64>)> {
         let logs = ground.path("transactions");
         crate::server::remove(&logs)?;
         ground.user.make_dir(&logs)?;
-        // Pages as they are in the tables, so that they compress as WAL does.
+        // Use real table pages as the payload, so that it compresses like ordinary WAL.
         let wal = ground.path("wal.sql");
         fs::write(
             &wal,
@@ -123,11 +123,11 @@ impl Load {
     }
 }
 
-/// Segments that wait, since when.
+/// The segments that are waiting to be archived, and since when.
 #[derive(Default)]
 struct Queue {
     waiting: BTreeMap<String, Instant>,
-    /// Milliseconds, of those that do no more.
+    /// The delays of the segments that have been archived, in milliseconds.
     waited: Vec<f64>,
 }
 
@@ -155,7 +155,7 @@ impl Queue {
     }
 }
 
-/// From pgbench's logs: `client number microseconds ...`.
+/// Reads the latencies in milliseconds from pgbench's logs, whose format is `client number microseconds ...`.
 fn transactions(logs: &Path) -> Result<Vec<f64>> {
     let mut all = Vec::new();
     for entry in fs::read_dir(logs)? {

@@ -1,5 +1,5 @@
-//! `make bench-archive`: draining a backlog of WAL, a full backup, and a restore, by pgctl, pgBackRest and pg_basebackup, in turn
-//! on the same machine. See bench/README.md for what is measured and how to read it.
+//! `make bench-archive`: compares pgctl, pgBackRest, Barman and `pg_basebackup` on the same machine. Measures how fast
+//! they archive a WAL backlog, take a full backup and restore it. See `bench/README.md` for the method.
 
 #![allow(
     clippy::print_stdout,
@@ -109,13 +109,13 @@ fn compare(args: &Args) -> Result<()> {
             load.on_nobody(&ground, &mut samples).context("load")?;
         }
         let secrecy: &[bool] = if args.plain_only { &[false] } else { &[false, true] };
-        // Who comes first changes: what one leaves to the disk to do may hold up the next.
+        // Alternate the order, because one tool's pending disk writes can slow down the next.
         let ours_first = round % 2 == 1;
         let turns = secrecy
             .iter()
             .flat_map(|it| [(*it, ours_first), (*it, !ours_first)]);
         for (encrypted, is_ours) in turns {
-            // Each writes its configuration as it is made.
+            // Each constructor writes the tool's configuration file.
             let contestant: Box<dyn Contestant> = if is_ours {
                 Box::new(Pgctl::new(&ground, encrypted)?)
             } else {
@@ -144,7 +144,7 @@ fn compare(args: &Args) -> Result<()> {
                 .context("Barman: backup and restore")?;
         }
         ground.plain_copy(&mut samples).context("pg_basebackup")?;
-        // After each round, so that what was measured is not lost with what fails later.
+        // Write after each round, so that a later failure does not lose the results.
         report::write(&args.out, &conditions, &ground, &samples)?;
     }
     report::print(&samples);

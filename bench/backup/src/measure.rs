@@ -1,4 +1,4 @@
-//! Time, processor time and memory of what others do.
+//! Measures the elapsed time, CPU time and memory of child processes.
 
 use anyhow::Result;
 use nix::sys::resource::{UsageWho, getrusage};
@@ -9,12 +9,11 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// How often a backlog is looked at.
+/// How often to check the archive backlog.
 const LOOK: Duration = Duration::from_millis(5);
-/// Longer than any drain.
 const DRAIN_WITHIN: Duration = Duration::from_secs(1800);
 
-/// By measure and contestant, one figure of each round.
+/// One value per round, keyed by metric and tool.
 #[derive(Debug, Default)]
 pub struct Samples {
     pub figures: BTreeMap<(&'static str, &'static str), Vec<f64>>,
@@ -40,13 +39,13 @@ impl Samples {
     }
 }
 
-/// From here on what our children leave behind is ours, so that its processor time is counted.
+/// Makes this process the subreaper, so that the CPU time of orphaned descendants is counted.
 pub fn adopt_orphans() -> Result<()> {
     nix::sys::prctl::set_child_subreaper(true)?;
     Ok(())
 }
 
-/// Waits for children that nobody waits for.
+/// Reaps all children that have exited.
 pub fn reap() {
     while let Ok(status) = waitpid(Pid::from_raw(-1), Some(WaitPidFlag::WNOHANG)) {
         if status == WaitStatus::StillAlive {
@@ -55,7 +54,7 @@ pub fn reap() {
     }
 }
 
-/// User time of all children that have ended, seconds.
+/// Returns the user CPU time of all exited children, in seconds.
 pub fn user_seconds() -> Result<f64> {
     reap();
     let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
@@ -63,7 +62,7 @@ pub fn user_seconds() -> Result<f64> {
     Ok(user.tv_sec() as f64 + user.tv_usec() as f64 / 1e6)
 }
 
-/// The load of the last minute.
+/// Returns the one-minute load average.
 pub fn load() -> f64 {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split(' ')
@@ -72,7 +71,7 @@ pub fn load() -> f64 {
         .unwrap_or(f64::NAN)
 }
 
-/// How many files wait to be archived.
+/// Counts the files that are waiting to be archived.
 pub fn waiting(data: &Path) -> u64 {
     let entries = fs::read_dir(data.join("pg_wal/archive_status"))
         .into_iter()
@@ -82,7 +81,8 @@ pub fn waiting(data: &Path) -> u64 {
     ready.count() as u64
 }
 
-/// Segments a second, from the first of `all` that is archived to the last; from `begun` on if none was seen in between.
+/// Waits until the backlog of `all` files is archived, and returns the rate in segments per second. Timing starts at
+/// the first observed progress, or at `begun` if none was observed before the end.
 pub fn drained(data: &Path, all: u64, begun: Instant) -> Result<f64> {
     let mut first = None;
     loop {
@@ -99,7 +99,7 @@ pub fn drained(data: &Path, all: u64, begun: Instant) -> Result<f64> {
     }
 }
 
-/// The most memory that a process has ever had in use, MiB.
+/// Returns the peak resident memory of a process, in MiB.
 pub fn peak_mib(pid: u32) -> Option<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;

@@ -1,4 +1,4 @@
-//! The file with the figures, and the table.
+//! Writes the results as JSON and prints them as a table.
 
 use crate::contestants::{PGBACKREST, PGBACKREST_ENCRYPTED, PGCTL, PGCTL_ENCRYPTED};
 use crate::measure::{Samples, load};
@@ -10,7 +10,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-/// The machine and the versions: without these the figures mean nothing.
+/// The machine and the program versions, which are needed to interpret the results.
 #[derive(Debug, Clone, Serialize)]
 pub struct Conditions {
     processor: String,
@@ -20,7 +20,7 @@ pub struct Conditions {
     pgbackrest: String,
     barman: String,
     rounds: u32,
-    /// A build without optimisation measures nothing.
+    /// Results from an unoptimized build are meaningless.
     optimised: bool,
 }
 
@@ -49,7 +49,8 @@ fn version(program: &Path, argument: &str) -> String {
     said.unwrap_or_else(|_| "unknown".to_owned())
 }
 
-/// Ours by theirs, or theirs by ours, so that more than 1 is better for ours; of processor time ours by theirs.
+/// Returns pgctl's results divided by those of the other tools. Above 1 is better for throughput, and below 1 is better
+/// for CPU time.
 fn ratios(samples: &Samples) -> Value {
     let by = |measure, ours, theirs| Some(samples.median(measure, ours)? / samples.median(measure, theirs)?);
     let own_time = |name| {

@@ -1,4 +1,4 @@
-//! The server that is archived and copied: made once, and begun from the same copy by everybody.
+//! The benchmark server. It is created once, and every tool starts from an identical copy.
 
 use crate::archiver::socket;
 use crate::contestants::{Contestant, PEAK_OF_A_BACKUP, PEAK_OF_A_DRAIN};
@@ -13,12 +13,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-/// Names under which everybody who does nothing is noted.
+/// The names under which the baselines are recorded.
 pub const NOTHING: &str = "nothing";
 pub const FLOOR: &str = "floor";
 pub const PLAIN: &str = "pg_basebackup";
 
-/// Settings of the server, for all alike.
+/// Server settings, identical for every tool.
 const SETTINGS: &str = "
 listen_addresses = ''
 archive_mode = on
@@ -32,6 +32,7 @@ autovacuum = off
 logging_collector = off
 ";
 
+/// A temporary directory with the template server, its working copy and the repositories.
 pub struct Ground {
     dir: tempfile::TempDir,
     pub postgres: PathBuf,
@@ -42,7 +43,7 @@ pub struct Ground {
 }
 
 impl Ground {
-    /// Makes a server with so many segments that wait, and stops it.
+    /// Creates a server with a backlog of `segments` unarchived WAL segments, then stops it.
     pub fn prepare(below: &Path, postgres: &Path, segments: u64, scale: u32) -> Result<Ground> {
         let user = OsUser::for_servers()?;
         let dir = tempfile::Builder::new()
@@ -72,7 +73,7 @@ impl Ground {
         ground.configure(&base, &own)?;
         ground.start(&base)?;
         let made = (|| {
-            // A load, small transactions, an index: as they come in life.
+            // Generate a realistic mix of WAL: a bulk load, small transactions and index builds.
             ground.run(
                 ground
                     .client("pgbench")
@@ -117,7 +118,7 @@ impl Ground {
         Ok(file.write_all(text.as_bytes())?)
     }
 
-    /// A program of PostgreSQL's that speaks to the server.
+    /// Returns a command that runs a PostgreSQL client program against the server.
     pub fn client(&self, program: &str) -> Command {
         let mut command = Command::new(self.postgres.join(program));
         command
@@ -127,7 +128,7 @@ impl Ground {
         command
     }
 
-    /// To be run as the servers' user.
+    /// Makes `command` run as the server's OS user.
     pub fn as_user<'a>(&self, command: &'a mut Command) -> &'a mut Command {
         command
             .uid(self.user.uid.as_raw())
@@ -136,7 +137,7 @@ impl Ground {
             .stdin(Stdio::null())
     }
 
-    /// Runs a program to its end, as the servers' user.
+    /// Runs a program as the server's OS user and returns its output.
     pub fn run(&self, command: &mut Command) -> Result<String> {
         let output = self
             .as_user(command)
@@ -155,7 +156,7 @@ impl Ground {
 
     pub fn start(&self, data: &Path) -> Result<()> {
         let log = self.path("log");
-        // Its output must not be our pipe, or reading that would never end.
+        // The server must not inherit a pipe, or reading from the pipe would never finish.
         let mut command = Command::new(self.postgres.join("pg_ctl"));
         command
             .args(["-s", "-w", "-t", "300", "-l"])
@@ -189,7 +190,7 @@ impl Ground {
         Ok(())
     }
 
-    /// A copy of the server as it was made, with this `archive_command`.
+    /// Returns a new copy of the template server with the given `archive_command`.
     fn fresh(&self, archive_command: &str) -> Result<PathBuf> {
         let data = self.path("data");
         remove(&data)?;
@@ -199,20 +200,20 @@ impl Ground {
         Ok(data)
     }
 
-    /// What the server and its archiver take by themselves.
+    /// Measures the server's own overhead, with an `archive_command` that does nothing.
     pub fn drain_nothing(&self, samples: &mut Samples) -> Result<()> {
         let data = self.fresh("true")?;
         self.measured_drain(&data, NOTHING, samples)
     }
 
-    /// With `pgctl-wal` and somebody who answers at once.
+    /// Measures `pgctl-wal` against a stub archiver that replies immediately.
     pub fn drain_floor(&self, samples: &mut Samples) -> Result<()> {
         let path = socket(&self.path("sockets"));
         remove(&path)?;
         let listener = UnixListener::bind(&path)?;
         nix::unistd::chown(&path, Some(self.user.uid), Some(self.user.gid))?;
         std::thread::spawn(move || {
-            // Ends with the program, or when nobody can ask any more.
+            // The thread runs until the program exits or the listener fails.
             for stream in listener.incoming() {
                 let Ok(mut stream) = stream else { return };
                 let mut line = String::new();
@@ -271,7 +272,7 @@ impl Ground {
         Ok(())
     }
 
-    /// A server without a backlog.
+    /// Returns a copy of the server with no archive backlog.
     pub fn without_backlog(&self, archive_command: &str) -> Result<PathBuf> {
         let data = self.fresh("true")?;
         self.start(&data)?;
@@ -282,13 +283,13 @@ impl Ground {
         Ok(data)
     }
 
-    /// For one who does not drain.
+    /// Prepares a server and a repository for a tool without measuring a drain first.
     pub fn begin_without_backlog(&self, contestant: &dyn Contestant) -> Result<()> {
         let data = self.without_backlog(&contestant.archive_command(self)?)?;
         contestant.prepare(self, &data)
     }
 
-    /// Of the server whose backlog this contestant has drained.
+    /// Backs up and restores the server that this tool has just archived.
     pub fn back_up_and_restore(&self, contestant: &dyn Contestant, samples: &mut Samples) -> Result<()> {
         let data = self.path("data");
         let mut helpers = contestant.begin(self, &data)?;
@@ -313,7 +314,7 @@ impl Ground {
         nix::unistd::sync();
         let begun = Instant::now();
         contestant.restore(self, &into, samples)?;
-        // What one has flushed by itself is flushed for the other.
+        // Include a sync in the time, so that a tool that does not flush gains no advantage.
         nix::unistd::sync();
         self.speed(
             samples,
@@ -329,7 +330,7 @@ impl Ground {
         remove(&into)
     }
 
-    /// `pg_basebackup` into a directory, compressed by itself, for comparison.
+    /// Measures `pg_basebackup` with client-side compression, for comparison.
     pub fn plain_copy(&self, samples: &mut Samples) -> Result<()> {
         let data = self.fresh("true")?;
         let into = self.path("copied");

@@ -1,4 +1,4 @@
-//! `pgctl access`: for people who are not to read the cluster's secret.
+//! `pgctl access`: manages credentials for users who must not have the cluster secret.
 
 use crate::cli::Globals;
 use crate::failure::Failure;
@@ -137,7 +137,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     }
 }
 
-/// An unknown name is revoked too: a credential is valid without being registered.
+/// Revokes a user's credentials. Unknown names are accepted, because a credential is valid without being registered.
 async fn revoke(globals: &Globals, name: &str) -> Result<(), Failure> {
     let session = globals.session()?;
     let ask = async |mut client: Client| client.get_accesses(GetAccessesRequest {}).await;
@@ -184,7 +184,8 @@ async fn list(globals: &Globals) -> Result<(), Failure> {
     output::table(&["NAME", "ROLE", "EXPIRES", "REVOKED"], rows)
 }
 
-/// `granted`: the role, and until when; without it all is taken back.
+/// Registers a role and its expiration time for a user, or revokes all of the user's credentials if `granted` is
+/// `None`.
 async fn change(session: &Session, name: &str, granted: Option<(Role, u64)>) -> Result<(), Failure> {
     let request = ChangeAccessRequest {
         request: Session::request_id(),
@@ -208,7 +209,7 @@ async fn grant(globals: &Globals, name: &str, role: Role, lasts: Duration) -> Re
         next: "Run the command as root on a node, or use --secret-file. It requires the cluster secret (/etc/pgctl/cluster.key).".to_owned(),
     })?;
     eprintln!("{name} has access as {role} until {}", utc(until_unix_ms));
-    // It works without that, too, and can be taken back.
+    // Registration is optional: an unregistered credential still works and can be revoked.
     let told = match globals.session() {
         Ok(session) => change(&session, name, Some((role, until_unix_ms))).await,
         Err(failure) => Err(failure),
@@ -228,7 +229,7 @@ async fn grant(globals: &Globals, name: &str, role: Role, lasts: Duration) -> Re
     }
 }
 
-/// The longest access: whoever wants more can be asked again.
+/// The maximum validity of a credential.
 const LONGEST: Duration = Duration::from_secs(3_650 * 86_400);
 const SHORTEST: Duration = Duration::from_secs(3_600);
 

@@ -1,4 +1,4 @@
-//! `pgctl audit`: the security checklist, asked of a server; and what the agents were asked for.
+//! `pgctl audit`: checks a server for insecure settings, and shows the agents' audit log.
 
 mod log;
 

@@ -1,4 +1,4 @@
-//! `pgctl completions`: for the shell.
+//! `pgctl completions`: prints a shell completion script.
 
 use crate::cli::Cli;
 use crate::failure::Failure;

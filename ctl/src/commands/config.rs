@@ -1,4 +1,4 @@
-//! `pgctl config`: the cluster's settings.
+//! `pgctl config`: shows and changes the cluster's settings.
 
 mod check;
 mod edit;
@@ -205,7 +205,7 @@ async fn show(frame: &Frame, doc: bool) -> Result<(), Failure> {
     output::table(if doc { &headings } else { &headings[..3] }, rows)
 }
 
-/// A value, or the content of the file that it names with an @.
+/// Returns `text`, or the contents of the file if `text` has the form `@FILE`.
 fn read_value(key: &str, text: &str) -> Result<String, Failure> {
     if key.ends_with("_schedule") && Schedule::is_macro(text) {
         return Ok(text.to_owned());

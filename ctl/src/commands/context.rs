@@ -1,4 +1,4 @@
-//! `pgctl context`: where the cluster is found from now on.
+//! `pgctl context`: saves and shows the agent addresses that later commands use.
 
 use crate::cli::Globals;
 use crate::context::{Context, load, load_all, parse, path, store};
@@ -41,7 +41,7 @@ pub fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         Verb::Set { endpoints } => {
             let context = Context {
                 endpoints: parse(endpoints.iter().flat_map(|given| given.split(',')))?,
-                // The folder in which this is read again may be another.
+                // Store an absolute path, because later commands may run in another directory.
                 secret_file: globals.secret_file.as_deref().map(absolute).transpose()?,
             };
             let mut contexts = load_all()?.unwrap_or_default();

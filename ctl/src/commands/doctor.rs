@@ -1,4 +1,5 @@
-//! `pgctl doctor`: what clogs a server before it stops.
+//! `pgctl doctor`: checks a server for conditions that can lead to an outage, such as bloat, wraparound and retained
+//! WAL.
 
 use super::Frame;
 use crate::checks::{self, Check, Severity, database, host, server};
@@ -81,7 +82,7 @@ const CHECKS: &[Check] = &[
     server(
         "wraparound",
         Severity::Danger,
-        // At 2,100 million the server takes no writes any more.
+        // The server rejects writes at an age of about 2.1 billion transactions.
         "SELECT format('%I has rows that were last frozen %s million transactions ago; at 2100 million, wraparound protection stops writes', datname,
                        greatest(age(datfrozenxid), mxid_age(datminmxid)) / 1000000),
                 format('Resolve any old-transaction, prepared and slot-xmin findings, then run VACUUM (FREEZE, VERBOSE) in database %I.', datname)

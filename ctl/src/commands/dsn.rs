@@ -1,4 +1,4 @@
-//! `pgctl dsn`: a connection string with every host in it, and what is in one.
+//! `pgctl dsn`: prints a multi-host connection string for the cluster, or parses and explains one.
 
 mod authorities;
 mod drivers;
@@ -103,7 +103,7 @@ struct Dsn {
     dsn: String,
 }
 
-/// `frame` is asked for only where the cluster is.
+/// Runs the command. `frame` is called only if the cluster is needed.
 pub async fn run(
     frame: impl FnOnce() -> Result<Frame, Failure>,
     format: Format,
@@ -134,10 +134,10 @@ async fn of_the_cluster(frame: &Frame, wanted: &Wanted, form: &Form) -> Result<(
     }
 }
 
-/// The string for libpq.
+/// Returns the cluster's connection string in libpq keyword/value format.
 ///
 /// # Errors
-/// No agent answers, or the cluster has no server yet.
+/// Fails if no agent responds, or if no server has reported its address yet.
 pub(super) async fn string(frame: &Frame, wanted: &Wanted) -> Result<String, Failure> {
     Ok(keywords(&servers(frame, wanted).await?, wanted))
 }
@@ -158,7 +158,8 @@ async fn servers(frame: &Frame, wanted: &Wanted) -> Result<Vec<(String, String)>
     Ok(hosts)
 }
 
-/// Host and port of every server, the primary first: who wants it should meet it first.
+/// Returns the host and port of every data node. The primary comes first, so that clients that need it find it on the
+/// first attempt.
 pub(super) fn hosts(cluster: &Cluster) -> Vec<(String, String)> {
     let mut members: Vec<_> = cluster
         .members
@@ -185,7 +186,7 @@ fn attributes(role: Role) -> &'static str {
     }
 }
 
-/// A server that hangs shall not keep a client from the next one for longer than this, seconds.
+/// The time in seconds after which a client skips an unresponsive server.
 const CONNECT_TIMEOUT: u32 = 2;
 
 fn keywords(hosts: &[(String, String)], args: &Wanted) -> String {
@@ -267,7 +268,7 @@ fn absolute(file: &Path) -> String {
     absolute.display().to_string()
 }
 
-/// An IPv6 address keeps its brackets and colons.
+/// Percent-encodes a host. An IPv6 address keeps its brackets and colons.
 fn escaped_host(host: &str) -> String {
     match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         Some(address) if address.parse::<std::net::Ipv6Addr>().is_ok() => host.to_owned(),
@@ -365,7 +366,7 @@ mod tests {
         }
     }
 
-    /// A connection string as libpq reads it.
+    /// Parses a connection string as libpq does.
     fn words(text: &str) -> Vec<(String, String)> {
         let (mut words, mut rest) = (Vec::new(), text);
         while let Some((key, after)) = rest.split_once('=') {

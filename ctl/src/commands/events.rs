@@ -1,4 +1,4 @@
-//! `pgctl events`: what happened.
+//! `pgctl events`: shows or follows the cluster's event log.
 
 use super::Frame;
 use crate::failure::Failure;
@@ -42,7 +42,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     }
 }
 
-/// All events from a number on, as the first agent that answers has them.
+/// Fetches all events starting at number `from`, from the first agent that responds.
 pub(super) async fn events(frame: &Frame, from: u64) -> Result<VecDeque<Event>, Failure> {
     let ask =
         async |mut client: crate::session::Client| client.events(EventsRequest { from, follow: false }).await;
@@ -62,7 +62,7 @@ pub(super) async fn events(frame: &Frame, from: u64) -> Result<VecDeque<Event>, 
     }
 }
 
-/// Shows events as they happen until the agent goes away; the number to go on from.
+/// Prints new events until the connection is lost. Returns the number of the next event.
 async fn follow(frame: &Frame, from: u64) -> Result<u64, Failure> {
     let ask =
         async |mut client: crate::session::Client| client.events(EventsRequest { from, follow: true }).await;

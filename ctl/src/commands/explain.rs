@@ -1,4 +1,4 @@
-//! `pgctl explain`: every gate, its value, and what would open it.
+//! `pgctl explain`: shows each check behind the cluster's decisions, its result, and how to unblock it.
 
 use super::Frame;
 use crate::failure::Failure;
@@ -7,7 +7,7 @@ use crate::session::Intent;
 use crate::wall_time::span;
 use proto::control::{ExplainRequest, Gate};
 
-/// A node tells of itself several times a second.
+/// The report age after which a node counts as not reporting. Nodes normally report several times per second.
 const SILENT_MS: u64 = 5_000;
 
 /// Explain the cluster's decisions: each check, its result and how to unblock it
@@ -51,7 +51,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         return output::json(&told);
     }
     if args.node.is_some() {
-        // The coordinator was not asked for.
+        // `--node` omits the coordinator's checks.
     } else if told.cluster_unreachable.is_empty() {
         output::line("The coordinator, on the Raft leader:")?;
         gates(&told.cluster)?;

@@ -1,4 +1,4 @@
-//! `pgctl failover`: the promotion of one node by order.
+//! `pgctl failover`: promotes a standby manually.
 
 use super::Frame;
 use super::switchover::{finish, tell};

@@ -1,4 +1,4 @@
-//! `pgctl fence`: keeping a node out by hand, and trying fence devices.
+//! `pgctl fence`: fences a node manually, and tests fence devices.
 
 use super::Frame;
 use super::pause::report;
@@ -161,7 +161,7 @@ async fn fence(frame: &Frame, args: &Args) -> Result<(), Failure> {
 async fn test(frame: &Frame, request: TestFenceRequest) -> Result<(), Failure> {
     let mut session = frame.session.clone();
     if request.off {
-        // As long as the agents themselves would give the device, and the questions before.
+        // Allow the agents' own STONITH deadline, plus time for the status queries that precede it.
         let ask = async |mut client: Client| client.get_settings(GetSettingsRequest {}).await;
         let settings = frame.session.call(Intent::Read, ask).await?.settings;
         let deadline = settings
@@ -261,7 +261,7 @@ mod tests {
         };
         assert_eq!(verdict(&test, false), Ok(()));
         test.results[1] = said("n3", "", "no route");
-        let failure = verdict(&test, false).expect_err("n3 is blind");
+        let failure = verdict(&test, false).expect_err("n3 cannot reach the device");
         assert_eq!(failure.code(), 1);
         assert!(
             format!("{failure:?}").contains("n3 could not query"),
@@ -276,7 +276,7 @@ mod tests {
             results: vec![said("n1", "on", "")],
             turned_off: None,
         };
-        assert!(verdict(&test, true).is_err(), "nobody tried");
+        assert!(verdict(&test, true).is_err(), "no power-off was attempted");
         for (result, is_off) in [
             (said("n1", "on", ""), false),
             (said("n1", "", "no answer"), false),

@@ -1,4 +1,4 @@
-//! `pgctl generate`: configuration of the programs around the cluster, with its own addresses in it.
+//! `pgctl generate`: prints configuration for proxies and monitoring tools, with the cluster's addresses.
 
 use super::Frame;
 use crate::failure::Failure;
@@ -6,7 +6,7 @@ use crate::output;
 use clap::ValueEnum;
 use proto::control::{Cluster, Member};
 
-/// What is shipped, with the addresses of an example.
+/// The shipped HAProxy configuration, which contains example addresses.
 const HAPROXY: &str = include_str!("../../../deploy/haproxy/haproxy.cfg");
 
 const ALERTS: &str = include_str!("../../../deploy/prometheus/alerts.yml");
@@ -65,7 +65,8 @@ pub async fn run(frame: impl Fn() -> Result<Frame, Failure>, args: &Args) -> Res
     output::line(text.trim_end())
 }
 
-/// Each node asks its own agent. The address goes with the answer: within a second of the end of a lease nobody has it who may not.
+/// Generates a keepalived configuration in which each node polls its own agent. A node releases the virtual IP within a
+/// second after its lease expires.
 fn keepalived(cluster: &Cluster, args: &Args) -> Result<String, Failure> {
     let (Some(address), Some(interface)) = (&args.address, &args.interface) else {
         return Err(Failure::usage(
@@ -88,7 +89,8 @@ fn keepalived(cluster: &Cluster, args: &Args) -> Result<String, Failure> {
         .find_map(|member| member.http.rsplit(':').next());
     let port = port.filter(|port| !port.is_empty()).unwrap_or("8008");
     let agent = named.unwrap_or_else(|| format!("127.0.0.1:{port}"));
-    // Of one cluster the same on every node, of two most likely not.
+    // Derive the router ID from the cluster name, so that it is equal on all nodes and unlikely to match another
+    // cluster's.
     let router = cluster
         .name
         .bytes()
@@ -152,7 +154,7 @@ fn for_lease(haproxy: &str, lease_ms: u64) -> String {
     haproxy.replace(" fall 8 rise ", &format!(" fall {fall} rise "))
 }
 
-/// The shipped file, each block of `server` lines replaced by the cluster's.
+/// Returns the shipped HAProxy configuration with each block of `server` lines replaced by the cluster's servers.
 fn haproxy(cluster: &Cluster) -> Result<String, Failure> {
     let own: String = servers(cluster)
         .map(|member| {

@@ -1,4 +1,4 @@
-//! `pgctl history`: every epoch, when and why.
+//! `pgctl history`: lists each epoch with its time and cause.
 
 use super::Frame;
 use crate::failure::Failure;
@@ -95,7 +95,7 @@ pub(super) fn turned_off(epoch: u64, proof: &StonithProof) -> String {
 }
 
 pub(super) fn row(record: &EpochRecord) -> Vec<String> {
-    // Two clocks of two nodes: a difference below zero shows as zero.
+    // The timestamps come from different nodes' clocks, so a negative difference is shown as zero.
     let took = record
         .opened_at_unix_ms
         .map(|opened| span(opened.saturating_sub(record.granted_at_unix_ms)));

@@ -1,4 +1,4 @@
-//! `pgctl import`: node files out of what another program was configured with.
+//! `pgctl import`: converts another tool's configuration into `node.toml` files.
 
 mod document;
 mod patroni;
@@ -47,9 +47,9 @@ Examples:
 #[derive(Debug, Serialize)]
 struct Report {
     written: Vec<PathBuf>,
-    /// What does not carry over, each with the reason.
+    /// The settings that were not imported, each with the reason.
     left_out: Vec<String>,
-    /// What is imported with another value or meaning.
+    /// The settings that were imported with a different value or meaning.
     changed: Vec<String>,
 }
 
@@ -101,7 +101,7 @@ pub fn run(format: Format, args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Nothing that is there is written over.
+/// Writes a new file, and fails if the file already exists.
 fn write(path: &Path, text: &str) -> Result<(), Failure> {
     let mut file = NewFile::create(path, 0o640)?;
     file.write(text.as_bytes())

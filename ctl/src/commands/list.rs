@@ -1,4 +1,4 @@
-//! `pgctl list`: the members in a table.
+//! `pgctl list`: shows the members in a table.
 
 use super::Frame;
 use super::site::said;
@@ -34,7 +34,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
             output::clear_screen()?;
         }
         match show(frame).await {
-            // The cluster may be back the next time.
+            // Keep watching, because the cluster may be reachable at the next refresh.
             Err(failure @ (Failure::Unreachable { .. } | Failure::Refused { .. })) => {
                 failure.report();
             }
@@ -67,7 +67,7 @@ async fn show(frame: &Frame) -> Result<(), Failure> {
     )
 }
 
-/// One line that says how the cluster is.
+/// Summarizes the cluster's state in one line.
 pub fn headline(cluster: &Cluster) -> String {
     if let Some(site) = cluster.site.as_ref().filter(|site| site.phase != "stopping") {
         return format!("{}: read-only, {}", cluster.name, said(site));
@@ -100,7 +100,7 @@ pub fn headline(cluster: &Cluster) -> String {
 }
 
 pub(super) fn row(member: &Member) -> Vec<String> {
-    // One that has died is told as it was last seen, and there is one primary.
+    // A silent node keeps its last reported role. Label a former primary, so that the table shows only one primary.
     let role = match member.role.as_str() {
         "primary" if member.state == "silent" && !member.holder => "was primary",
         role => role,
@@ -127,7 +127,7 @@ pub(super) fn row(member: &Member) -> Vec<String> {
     ]
 }
 
-/// What is out of the ordinary with a member.
+/// Lists the unusual conditions of a member, for the NOTES column.
 pub fn notes(member: &Member) -> Vec<String> {
     let mut notes = Vec::new();
     if member.state == "silent"

@@ -1,4 +1,4 @@
-//! `pgctl maintenance`: what autovacuum does not get done, beside the load.
+//! `pgctl maintenance`: vacuums or analyzes, with throttling, the tables that autovacuum has not kept up with.
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -48,14 +48,15 @@ struct Table {
     database: String,
     table: String,
     seconds: f64,
-    /// Why it was not done; empty where it was.
+    /// The error, or empty if the table was processed.
     problem: String,
 }
 
-/// As autovacuum takes its breaks, so that others have the disk.
+/// Session settings that throttle I/O as autovacuum does.
 const GENTLY: &str = "SET vacuum_cost_delay = '2ms'; SET vacuum_cost_limit = 400; SET statement_timeout = 0; SET lock_timeout = '2s'";
 const DATABASES: &str = "SELECT datname::text FROM pg_database WHERE datallowconn AND datname <> 'template0' ORDER BY age(datfrozenxid) DESC";
-/// A tenth of what autovacuum waits for; the oldest first, then those with most to do.
+/// Selects tables with a high XID age or a tenth of autovacuum's default dead-row fraction. The former come first, then
+/// those with the most dead rows.
 const TO_VACUUM: &str =
     "SELECT n.nspname::text, c.relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
      LEFT JOIN pg_stat_all_tables s ON s.relid = c.oid
@@ -68,7 +69,7 @@ const TO_ANALYZE: &str =
      WHERE c.relkind IN ('r', 'm') AND c.relpersistence <> 't' AND n.nspname NOT IN ('pg_catalog', 'pg_toast', 'information_schema')
        AND (coalesce(s.last_analyze, s.last_autoanalyze) IS NULL OR s.n_mod_since_analyze > 50 + 0.02 * greatest(c.reltuples, 0))
      ORDER BY c.relpages DESC";
-/// Whether it may go on now; no row where it may not at all.
+/// Returns true if the replay lag of every streaming standby is below 256 MB.
 const MAY_GO_ON: &str = "SELECT coalesce(max(pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn)), 0) < 256 * 1024 * 1024 \
                          FROM pg_stat_replication WHERE state = 'streaming'";
 const IS_PRIMARY: &str = "SELECT NOT pg_is_in_recovery()";
@@ -107,7 +108,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             let quoted = format!("{}.{}", name(&table[0]), name(&table[1]));
             until_standbys_are_near(&client, done).await?;
             let started = Instant::now();
-            // Index expressions can depend on the path. They run as the owner of the table.
+            // Use the user's search path, because index expressions can depend on it. They run as the table's owner.
             let outcome = client.rows_with_user_path(&format!("{verb} {quoted}")).await;
             let problem = match outcome {
                 Ok(_) => String::new(),
@@ -148,7 +149,7 @@ fn show(format: Format, table: Table) -> Result<(), Failure> {
     }
 }
 
-/// What they have to replay must not keep them from taking over.
+/// Waits until the standbys' replay lag is low, so that maintenance does not delay a failover.
 async fn until_standbys_are_near(client: &Client, done: usize) -> Result<(), Failure> {
     let mut told = false;
     while !ask(client, MAY_GO_ON).await.map_err(|_| stopped(done))? {

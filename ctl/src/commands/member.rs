@@ -1,4 +1,4 @@
-//! `pgctl member`: who belongs to the cluster.
+//! `pgctl member`: manages the cluster's membership.
 
 use super::Frame;
 use super::pause::report;

@@ -1,4 +1,4 @@
-//! One file per command.
+//! The subcommands, one module each, and their dispatch.
 
 pub mod access;
 pub mod audit;
@@ -60,13 +60,13 @@ use crate::session::Session;
 use proto::control::{Cluster, Member};
 use std::process::ExitCode;
 
-/// What every command that talks to the cluster is given.
+/// The session and output format for commands that talk to the cluster.
 pub struct Frame {
     pub session: Session,
     pub format: Format,
 }
 
-/// The members with a server that were named, or all of them.
+/// Returns the named data nodes, or all data nodes if `named` is empty.
 fn with_servers<'a>(cluster: &'a Cluster, named: &[String]) -> Result<Vec<&'a Member>, Failure> {
     let servers: Vec<&Member> = cluster
         .members
@@ -87,7 +87,7 @@ fn with_servers<'a>(cluster: &'a Cluster, named: &[String]) -> Result<Vec<&'a Me
     Ok(servers.into_iter().filter(wanted).collect())
 }
 
-/// Carries out one command.
+/// Runs the selected command.
 pub async fn run(cli: Cli) -> Result<ExitCode, Failure> {
     let globals = || Globals {
         endpoint: cli.endpoint.clone(),
@@ -131,23 +131,23 @@ pub async fn run(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Events(args) => events::run(&frame()?, &args).await,
         Command::Pause(args) => pause::run(&frame()?, &args).await,
         Command::Resume(args) => resume::run(&frame()?, &args).await,
-        // Checks a profile without any agent.
+        // The context is created lazily, because `config check --profile` needs no agent.
         Command::Config(args) => config::run(frame, cli.output, &args).await,
         Command::Member(args) => member::run(&frame()?, &args).await,
-        // What is given `globals` also works without any agent.
+        // Commands that take `globals` can also work without an agent.
         Command::Backup(args) => backup::run(&globals(), &args).await,
         Command::Wal(args) => wal::run(&globals(), &args).await,
         Command::Repo(args) => repo::run(&globals(), &args).await,
         Command::Dump(args) => dump::run(&globals(), &args).await,
         Command::Restore(args) => restore::run(&globals(), &args).await,
         Command::Upgrade(args) => upgrade::run(&globals(), &args).await,
-        // The linter has exit codes of its own, and asks no agent.
+        // The linter has its own exit codes and needs no agent.
         Command::Ddl(args) => return ddl::run(&globals(), &args).await,
         Command::Dsn(args) => dsn::run(frame, cli.output, &args).await,
-        // Its exit codes are those of pg_isready.
+        // `ping` uses the exit codes of pg_isready.
         Command::Ping(args) => return ping::run(cli.output, &args).await,
         Command::Psql(args) => psql::run(&frame()?, &args).await,
-        // What they find is no failure of theirs.
+        // Findings set the exit code, but are not errors of these commands.
         Command::Audit(args) => return audit::run(frame, cli.output, &args).await,
         Command::Doctor(args) => return doctor::run(frame, cli.output, &args).await,
         Command::Maintenance(args) => maintenance::run(cli.output, &args).await,

@@ -1,4 +1,4 @@
-//! Answers of an agent that is broken, of another version, or no agent at all.
+//! Property tests for malformed replies, such as from a broken agent, another version, or a different service.
 
 use super::{dsn, history, list, status, topology};
 use crate::failure::Failure;
@@ -10,7 +10,7 @@ use proto::control::{
     SyncSet,
 };
 
-/// With something in everything that is shown.
+/// Returns a cluster with a value in every displayed field.
 fn cluster() -> Cluster {
     let member = |name: &str, upstream: &str| Member {
         name: name.to_owned(),
@@ -82,7 +82,8 @@ proptest! {
         prop_assert!(serde_json::from_str::<serde_json::Value>(&json).is_ok());
     }
 
-    /// A word of an agent's has an id; only the id says that nothing is in doubt.
+    /// A status counts as an agent's error only if it has an ID, and the ID alone decides whether the outcome is
+    /// unknown.
     #[test]
     fn any_refusal_is_an_agents_word_or_none(
         code in 0..20_i32,

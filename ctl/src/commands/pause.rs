@@ -1,4 +1,4 @@
-//! `pgctl pause`: automation off.
+//! `pgctl pause`: disables automatic failover.
 
 use super::Frame;
 use crate::failure::Failure;
@@ -41,7 +41,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     )
 }
 
-/// Prints what a change did.
+/// Prints `done` if the request changed anything, and `unchanged` otherwise.
 pub fn report(frame: &Frame, change: &Change, done: &str, unchanged: &str) -> Result<(), Failure> {
     match frame.format {
         Format::Json => output::json(change),

@@ -1,4 +1,4 @@
-//! PostgreSQL's `pg_ctl` is one underscore away: who typed our name by mistake is pointed to it.
+//! Detects command lines that are meant for PostgreSQL's `pg_ctl`, whose name differs by only an underscore.
 
 const VERBS: [&str; 11] = [
     "start",
@@ -14,10 +14,11 @@ const VERBS: [&str; 11] = [
     "unregister",
 ];
 
-/// Options of `pg_ctl` that ours do not have: with one of them `restart`, `reload` and `init` are meant for it.
+/// Options that only `pg_ctl` has. They mark `restart`, `reload` and `init`, which both programs have, as meant for
+/// `pg_ctl`.
 const OPTIONS: [&str; 7] = ["-m", "--mode", "-w", "-W", "-l", "-s", "-t"];
 
-/// What to say if `arguments` (the program's own name first) are meant for `pg_ctl`.
+/// Returns a hint if `arguments` are meant for `pg_ctl`. The first argument is the program name.
 pub fn pointer(arguments: &[String]) -> Option<String> {
     let words = arguments.get(1..).unwrap_or_default();
     let data_dir = words

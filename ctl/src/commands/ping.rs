@@ -1,4 +1,5 @@
-//! `pgctl ping`: whether a server takes connections, with the answers of libpq's PQping and the exit codes of pg_isready.
+//! `pgctl ping`: checks whether a server accepts connections, with the results of libpq's PQping and the exit codes of
+//! pg_isready.
 
 use crate::failure::Failure;
 use crate::output::{self, Format};

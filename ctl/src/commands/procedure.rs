@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 const POLL: Duration = Duration::from_millis(500);
-/// How long no agent may answer while a procedure is watched.
+/// How long the agents may be unreachable while a procedure is watched.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// List, watch, pause, resume or cancel long operations
@@ -166,7 +166,7 @@ async fn list(session: &Session, all: bool) -> Result<ListReply, Failure> {
     .await
 }
 
-/// The newest procedure of `kind`. `None` also if the agents cannot tell.
+/// Returns the newest procedure of `kind`, or `None` if there is none or the request fails.
 pub(super) async fn newest(session: &Session, kind: Kind) -> Option<Procedure> {
     let all = list(session, true).await.ok()?.procedures.into_iter();
     all.filter(|procedure| procedure.kind() == kind)

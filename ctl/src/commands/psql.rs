@@ -1,4 +1,4 @@
-//! `pgctl psql`: psql on the right node.
+//! `pgctl psql`: runs psql against the primary or another selected server.
 
 use super::Frame;
 use super::dsn::{self, Wanted};
@@ -65,7 +65,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         }
     }
     let error = psql.args(&args.arguments).exec();
-    // It comes back only if there is none.
+    // `exec` returns only if psql could not be started.
     Err(Failure::Refused {
         id: "no-psql".to_owned(),
         message: format!("could not run psql: {error}"),

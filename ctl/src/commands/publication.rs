@@ -1,4 +1,4 @@
-//! `pgctl publication`: what a server gives to logical replication.
+//! `pgctl publication`: creates and shows logical replication publications.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
@@ -67,18 +67,18 @@ struct Publication {
     operations: String,
 }
 
-/// A logical slot of the database.
+/// A logical replication slot of the database.
 #[derive(Serialize)]
 struct Reader {
     slot: String,
     reads_now: bool,
-    /// `null`: not known.
+    /// `None` if unknown.
     behind_bytes: Option<u64>,
-    /// `lost`: it cannot go on.
+    /// `lost` means that the required WAL was removed and the slot is unusable.
     wal_status: Option<String>,
 }
 
-/// Tables of which no row can be named to a subscriber. Once they are published their UPDATE and DELETE fail.
+/// Selects tables without a replica identity. Once they are published, UPDATE and DELETE on them fail.
 const WITHOUT_IDENTITY: &str = "SELECT c.oid::regclass::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' AND n.nspname !~ '^(pg_|information_schema$)' \
     AND (c.relreplident = 'n' OR c.relreplident = 'd' \
@@ -136,7 +136,7 @@ impl Create {
         output::line(format!("publication \"{}\" created", self.name))
     }
 
-    /// What narrows the question down to the tables that are meant.
+    /// Returns the SQL condition that restricts a query to the tables to be published.
     async fn only(&self, client: &Client) -> Result<String, Failure> {
         if !self.tables.is_empty() {
             // Table names are resolved with the user's path, as in CREATE PUBLICATION.
@@ -161,7 +161,7 @@ impl Create {
 
     fn sql(&self) -> String {
         let what = if !self.tables.is_empty() {
-            // As the person has written them: they may be quoted already.
+            // Use the names as given, because the user may already have quoted them.
             format!("TABLE {}", self.tables.join(", "))
         } else if !self.schemas.is_empty() {
             let schemas: Vec<String> = self.schemas.iter().map(|schema| name(schema)).collect();

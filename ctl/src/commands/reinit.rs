@@ -1,4 +1,4 @@
-//! `pgctl reinit`: a standby gets a new copy of the data.
+//! `pgctl reinit`: replaces a standby's data directory with a new copy.
 
 use super::events::events;
 use super::{Frame, procedure, with_servers};

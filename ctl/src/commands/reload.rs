@@ -1,4 +1,4 @@
-//! `pgctl reload`: servers read their configuration files again.
+//! `pgctl reload`: reloads the PostgreSQL configuration on data nodes.
 
 use super::{Frame, with_servers};
 use crate::failure::Failure;

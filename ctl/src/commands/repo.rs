@@ -1,4 +1,4 @@
-//! `pgctl repo`: what lies in repositories, read without any agent.
+//! `pgctl repo`: inspects and repairs backup repositories directly, without an agent.
 
 mod adopt;
 mod copy;

@@ -1,4 +1,4 @@
-//! `pgctl restart`: servers are restarted one after the other, the primary last and by way of a switchover.
+//! `pgctl restart`: restarts servers one at a time. By default, the primary restarts last, after a switchover.
 
 use super::{Frame, procedure, with_servers};
 use crate::failure::Failure;
@@ -15,7 +15,7 @@ const LOOK: Duration = Duration::from_millis(500);
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The agent waits up to 10 s for the nodes to apply the current settings.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(15);
-/// After so long without news somebody may want to know why.
+/// How long to wait without progress before printing a notice.
 const QUIET: Duration = Duration::from_secs(15);
 
 /// Perform a rolling restart of PostgreSQL
@@ -223,7 +223,7 @@ fn question(plan: &RestartPlan, due: Option<i64>) -> String {
     )
 }
 
-/// Tells of each server that is back, and of the end.
+/// Waits for the restart to finish, and reports each server as it comes back.
 async fn follow(frame: &Frame, request: &str, mut left: Vec<String>) -> Result<(), Failure> {
     let session = &frame.session;
     let mut news = Instant::now();
@@ -235,7 +235,7 @@ async fn follow(frame: &Frame, request: &str, mut left: Vec<String>) -> Result<(
         let ended = cluster.last_restart.filter(|last| last.request == request);
         let order = cluster.restart.filter(|order| order.request == request);
         if order.is_none() && ended.is_none() {
-            // The agent that was asked has not heard of it yet.
+            // The responding agent has not applied the request yet.
             continue;
         }
         let waiting = order.map(|order| order.left).unwrap_or_default();
@@ -270,7 +270,7 @@ async fn follow(frame: &Frame, request: &str, mut left: Vec<String>) -> Result<(
     }
 }
 
-/// An order in a few words.
+/// Summarizes a pending or running restart.
 pub fn restarts(order: &RestartOrder) -> String {
     let left = order.left.join(", ");
     match (order.turn.as_str(), order.due_unix_ms) {

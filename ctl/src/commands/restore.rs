@@ -1,4 +1,4 @@
-//! `pgctl restore`: from a repository to a data directory, without any agent; or the whole cluster in place.
+//! `pgctl restore`: restores a backup into a data directory without an agent, or restores the running cluster in place.
 
 mod account;
 mod in_place;
@@ -174,7 +174,7 @@ struct Done {
     into: PathBuf,
     files: u64,
     bytes: u64,
-    /// Of the bytes, those that were there already.
+    /// The part of `bytes` that was already present and was reused.
     kept: u64,
     start: String,
     /// The command that opens a superuser session.
@@ -259,7 +259,7 @@ struct Planned {
     plan: Plan,
     entry: Catalogue,
     there: Inventory,
-    /// Bytes of the data directory, and the tablespaces beside it, at least.
+    /// The minimum size of the data directory in bytes, and of each tablespace.
     sizes: (u64, Vec<Tablespace>),
     forecast: Forecast,
 }
@@ -267,7 +267,7 @@ struct Planned {
 async fn planned(args: &Args, opened: &Opened) -> Result<Planned, Failure> {
     let target = target(args)?;
     let entries = opened.backups().await?;
-    // The WAL since the likely backup is usually enough. Only if it is not is all WAL listed.
+    // Try with only the WAL since the most likely backup, which is usually enough. List all WAL only if that fails.
     let likely = entries.iter().rfind(|entry| match (&args.backup, &target) {
         (Some(id), _) => entry.id == *id,
         (None, Target::Latest | Target::Immediate) => true,
@@ -346,7 +346,7 @@ async fn plan_with(
             entry.id
         );
     }
-    // A drill's report that cannot be read is no reason not to restore.
+    // An unreadable drill report only affects the time estimate, so it must not prevent the restore.
     let pace = pace(&opened.repository, &opened.line).await.ok().flatten();
     let all = sizes.1.iter().fold(sizes.0, |sum, space| sum + space.bytes);
     let forecast = Forecast::of(&plan, &entry, all, &there, pace.as_ref());
@@ -364,7 +364,7 @@ struct Restored {
     unpacked: repository::Unpacked,
 }
 
-/// Writes the files, and prepares their recovery.
+/// Restores the files and configures recovery.
 async fn restore(
     args: &Args,
     into: &Path,
@@ -440,7 +440,7 @@ fn is_over_existing(args: &Args, into: &Path) -> bool {
     args.delta || repository::is_interrupted(into) || RecoverySetup::is_interrupted(into)
 }
 
-/// Microseconds since 1970.
+/// Parses `--to-time` into microseconds since the Unix epoch.
 fn exact_time(text: &str) -> Result<i64, Failure> {
     parse_time_exactly(text).ok_or_else(|| {
         Failure::usage(format!(
@@ -514,7 +514,7 @@ fn describe(planned: &Planned) -> Vec<String> {
     lines
 }
 
-/// The directory, made and empty, by its full path: the server's settings name it.
+/// Creates the directory if necessary and returns its canonical path, which the server's settings refer to.
 fn prepare(into: &Path) -> Result<PathBuf, Failure> {
     let failed = |error: std::io::Error| {
         Failure::local(format!(
@@ -528,7 +528,7 @@ fn prepare(into: &Path) -> Result<PathBuf, Failure> {
     into.canonicalize().map_err(failed)
 }
 
-/// It may take long to find a transaction or a restore point. Instead of what was told before.
+/// Replaces the status line on a terminal, to show progress during slow phases.
 fn tell_where(what: &str) {
     if std::io::IsTerminal::is_terminal(&std::io::stderr()) {
         eprint!("\r\x1b[K{what}");

@@ -1,4 +1,4 @@
-//! `pgctl resume`: automation on again.
+//! `pgctl resume`: enables automatic failover again.
 
 use super::Frame;
 use super::pause::report;

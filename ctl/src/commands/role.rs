@@ -1,4 +1,4 @@
-//! `pgctl role`: the roles that applications need, and no more.
+//! `pgctl role`: creates least-privilege roles for applications from a role file.
 
 mod wanted;
 
@@ -94,8 +94,10 @@ fn read(file: &Path) -> Result<String, Failure> {
         .map_err(|error| Failure::local(format!("could not read file \"{}\": {error}", file.display())))
 }
 
-/// What has to be done, database by database, each in one transaction. It is done in any case, since one rule builds on another; without
-/// `keep` it is taken back.
+/// Applies the unsatisfied rules, in one transaction per database, and returns their statements.
+///
+/// The statements always run, because later rules depend on earlier ones. Unless `keep` is set, the transactions are
+/// rolled back.
 async fn go_through(server: &Server, wanted: &Wanted, keep: bool) -> Result<Vec<String>, Failure> {
     let of_server = wanted.of_server(|file| {
         let password = read(file)?;

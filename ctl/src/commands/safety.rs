@@ -44,7 +44,7 @@ fn verdict(cluster: &Result<Cluster, Failure>) -> (u8, String) {
     }
 }
 
-/// Labeled lines. Failures with the same consequence share one.
+/// Returns labeled lines for display. Failures with the same consequence share one line.
 pub(super) fn facts(safety: &Safety) -> Vec<(&'static str, String)> {
     let mut facts: Vec<_> = safety
         .warnings

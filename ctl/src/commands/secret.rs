@@ -1,4 +1,4 @@
-//! `pgctl secret`: what all nodes of a cluster have, and nobody else.
+//! `pgctl secret`: generates or fetches the cluster secret, which only the nodes have.
 
 use crate::cli::Globals;
 use crate::failure::Failure;

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(250);
-/// How long a node may show no progress.
+/// How long a node may make no progress before setup gives up waiting.
 const STALL: Duration = Duration::from_secs(120);
 
 /// Create a cluster with this machine as its first node
@@ -292,7 +292,7 @@ fn session_with(globals: &Globals, agent: &str, secret_file: &Path) -> Result<Se
     Ok(Session::new(vec![agent.to_owned()], globals.timeout, trust))
 }
 
-/// Writes the secret unless there is one. The file is removed again unless it is finished.
+/// Writes the secret file unless it already exists. The returned file is removed on drop unless it is finished.
 fn new_secret_file(config: &Path, secret: &str) -> Result<Option<NewFile>, Failure> {
     let path = node_file::secret_file(config);
     (!path.exists())
@@ -331,7 +331,7 @@ async fn fetch_secret(
         .secret)
 }
 
-/// A copy of the database may take any time. Every other state is limited.
+/// Waits until `is_ready` holds. Copying the database has no time limit, but every other state times out after `STALL`.
 async fn wait_until_ready(
     session: &Session,
     name: &str,

@@ -1,4 +1,4 @@
-//! `pgctl site`: a whole cluster as the copy of another one.
+//! `pgctl site`: turns a cluster into a standby cluster of another site, or promotes it.
 
 use super::{Frame, procedure};
 use crate::failure::Failure;
@@ -13,16 +13,16 @@ use std::time::{Duration, Instant};
 const LOOK: Duration = Duration::from_millis(300);
 /// How long a check of the other site is repeated, because servers there or here may still be restarting.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
-/// The same for the verification of a handover, which needs the former primary to be running again.
+/// How long the verification of a handover is repeated. It needs the former primary to be running again.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Refusals that a restart in progress can cause.
+/// The IDs of errors that a restart in progress can cause.
 const TRANSIENT: [&str; 4] = [
     "other-site-serves",
     "site-lacks-wal",
     "site-not-ready",
     "handover-incomplete",
 ];
-/// After so long without an end somebody may want to know why.
+/// How long to wait before printing that the request is still in progress.
 const QUIET: Duration = Duration::from_secs(15);
 
 /// Manage or promote a standby cluster at another site
@@ -97,7 +97,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     }
 }
 
-/// What a cluster does that follows another one.
+/// Describes the state of a standby cluster.
 pub fn said(site: &Site) -> String {
     let age = site
         .replay_age_ms
@@ -248,7 +248,7 @@ async fn direct(
     let begun = Instant::now();
     let mut quiet = false;
     loop {
-        // An agent that is behind, or none that answers, is no end.
+        // Keep waiting if no agent responds or the responding agent is behind.
         if let Ok(cluster) = frame.session.cluster().await
             && done(&cluster)
         {

@@ -1,4 +1,4 @@
-//! `pgctl status`: the cluster in a few lines.
+//! `pgctl status`: summarizes the cluster's health.
 
 use super::Frame;
 use super::list::{headline, notes};
@@ -54,7 +54,7 @@ fn room(disk: &Disk) -> String {
     format!("{free} free of {} for {purpose}", bytes(disk.total_bytes))
 }
 
-/// What fences a member's server when its agent does not.
+/// Describes the fencing layers that stop a member's server if its agent fails to.
 fn fencing(member: &Member) -> Option<String> {
     let layer = |name: &str, layer: &FenceLayer| match layer.detail.as_str() {
         "" => format!("{name} {}", layer.state),
@@ -71,7 +71,7 @@ fn fencing(member: &Member) -> Option<String> {
     ))
 }
 
-/// The feature level, where it is not the newest, and for whom a higher one waits.
+/// Describes the feature level and the members that hold it back. Returns `None` at the newest level.
 fn held_back(level: &FeatureLevel) -> Option<String> {
     let by: Vec<String> = level
         .held_back_by
@@ -179,7 +179,7 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
             format!("to {}, since {}", order.to, utc(order.since_unix_ms)),
         );
     }
-    // An agent that knows no secrets is as open as one that has none.
+    // An agent too old to report `open_port` has no authentication either.
     let heard = cluster
         .members
         .iter()
@@ -248,7 +248,7 @@ mod tests {
         let nothing = lines(&Cluster::default()).join("\n");
         assert!(
             !nothing.contains("feature level"),
-            "an older agent told of none: {nothing}"
+            "an older agent reports no feature level: {nothing}"
         );
     }
 }

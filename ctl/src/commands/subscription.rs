@@ -1,4 +1,4 @@
-//! `pgctl subscription`: what a server gets by logical replication.
+//! `pgctl subscription`: creates and shows logical replication subscriptions, and copies sequence values.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
@@ -69,13 +69,13 @@ struct Subscription {
     enabled: bool,
     runs: bool,
     tables: u64,
-    /// Those that are copied, and follow.
+    /// The number of tables whose initial copy is complete.
     ready: u64,
-    /// `null`: the publisher could not be asked.
+    /// `None` if the publisher could not be queried.
     behind_bytes: Option<u64>,
-    /// Since statistics began; `null` before PostgreSQL 15.
+    /// The number of errors since statistics were last reset. `None` before PostgreSQL 15.
     errors: Option<u64>,
-    /// `null` before PostgreSQL 18.
+    /// `None` before PostgreSQL 18.
     conflicts: Option<u64>,
 }
 
@@ -84,9 +84,9 @@ const STATES: &str = "SELECT s.subname, s.subenabled, w.pid IS NOT NULL, \
     (SELECT count(*) FROM pg_subscription_rel r WHERE r.srsubid = s.oid AND r.srsubstate = 'r'), s.subconninfo, s.subslotname \
     FROM pg_subscription s LEFT JOIN pg_stat_subscription w ON w.subid = s.oid AND w.relid IS NULL \
     WHERE s.subdbid = (SELECT oid FROM pg_database WHERE datname = current_database()) ORDER BY 1";
-/// Its columns differ between versions.
+/// Returns each row as JSON, because the view's columns differ between versions.
 const STATISTICS: &str = "SELECT subname, to_jsonb(s) FROM pg_stat_subscription_stats s";
-/// Of those that both sides have; a sequence that was never used has no value.
+/// Lists the publisher's sequences, except those that were never used and so have no value.
 const SEQUENCES: &str = "SELECT format('%I.%I', schemaname, sequencename), last_value FROM pg_sequences \
     WHERE last_value IS NOT NULL AND schemaname !~ '^pg_' AND schemaname <> 'pgctl'";
 
@@ -167,7 +167,7 @@ impl Create {
 
 async fn show(format: Format, string: &str) -> Result<(), Failure> {
     let client = Server::of(string)?.connect(None).await?;
-    // Not there before version 15.
+    // The view does not exist before PostgreSQL 15.
     let statistics = rows(&client, STATISTICS).await.unwrap_or_default();
     let counted = |of: &str, counts: &dyn Fn(&str) -> bool| {
         let row = statistics.iter().find(|row| row[0].as_deref() == Some(of))?;
@@ -227,7 +227,7 @@ async fn show(format: Format, string: &str) -> Result<(), Failure> {
     )
 }
 
-/// By the publisher's own word.
+/// Queries the publisher for the lag of the subscription's slot, in bytes.
 async fn behind(conninfo: &str, slot: &str) -> Option<u64> {
     let publisher = Server::of(conninfo).ok()?.connect(None).await.ok()?;
     let sql = format!(
@@ -272,7 +272,8 @@ async fn sequences(subscription: &str, string: &str, ahead: u32) -> Result<(), F
     output::line(format!("{set} sequences were set"))
 }
 
-/// Never backwards: what the subscriber has used itself stays used. False where it has no such sequence.
+/// Advances a sequence, but never lowers it, so that values used on the subscriber are not reused. Returns false if the
+/// subscriber has no such sequence.
 async fn advance(client: &Client, sequence: &str, value: &str, ahead: u32) -> Result<bool, Failure> {
     let own = literal(sequence);
     let sql = format!(

@@ -70,7 +70,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     finish(frame, &end)
 }
 
-/// For later, or not any more.
+/// Schedules a switchover for `due`, or cancels one if `due` is `None`.
 async fn plan(frame: &Frame, args: &Args, due: Option<i64>) -> Result<(), Failure> {
     let due_unix_ms = due.and_then(|due| u64::try_from(due).ok()).unwrap_or_default();
     let request = PlanSwitchoverRequest {
@@ -93,7 +93,7 @@ async fn plan(frame: &Frame, args: &Args, due: Option<i64>) -> Result<(), Failur
     })
 }
 
-/// Tells of one stage on standard error.
+/// Prints one progress message on standard error.
 pub fn tell(progress: &Progress) -> Result<(), Failure> {
     if progress.outcome.is_none() {
         eprintln!(
@@ -106,7 +106,7 @@ pub fn tell(progress: &Progress) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints the outcome; fails where it is a failure.
+/// Prints the outcome, and returns an error if the operation failed.
 pub fn finish(frame: &Frame, end: &Progress) -> Result<(), Failure> {
     let outcome = end.outcome.clone().unwrap_or_default();
     if frame.format == Format::Json {

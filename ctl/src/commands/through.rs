@@ -1,4 +1,4 @@
-//! Which agent does a long job beside its server, and the connection to it.
+//! Selects the node that runs a backup, dump or drill, and connects to its agent.
 
 use crate::cli::Globals;
 use crate::failure::Failure;
@@ -14,17 +14,17 @@ pub struct Through {
     node: Option<String>,
 }
 
-/// An agent that was chosen, and is there.
+/// The selected member, with a connection to its agent.
 pub struct Chosen {
     pub member: Member,
     pub client: ArchiveClient<Channel>,
 }
 
 impl Through {
-    /// Chooses a node, and connects to its agent.
+    /// Selects a node and connects to its agent.
     ///
     /// # Errors
-    /// There is no such node, none is fit, or its agent is not there.
+    /// Fails if the node does not exist, no node is suitable, or the agent is unreachable.
     pub async fn connect(&self, globals: &Globals) -> Result<Chosen, Failure> {
         let session = globals.session()?;
         let cluster = session.cluster().await?;
@@ -44,13 +44,13 @@ impl Through {
 }
 
 impl Chosen {
-    /// What an agent that refuses, or goes away, means where nothing goes on without this command.
+    /// Converts a gRPC error into a failure, for jobs that do not continue without this command.
     pub fn failed(&self, status: &tonic::Status) -> Failure {
         Failure::of_agent(status)
             .unwrap_or_else(|| Failure::local(format!("{}: {}", self.member.name, status.message())))
     }
 
-    /// Its stream has ended without an end.
+    /// Returns the failure for a stream that ended without a result.
     pub fn fell_silent(&self) -> Failure {
         Failure::local(format!(
             "agent on node \"{}\" closed the stream without a result",
@@ -59,10 +59,7 @@ impl Chosen {
     }
 }
 
-/// The member of that name.
-///
-/// # Errors
-/// There is none.
+/// Finds a member by name, or returns a usage error.
 pub fn named<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Member, Failure> {
     let found = cluster.members.iter().find(|member| member.name == name);
     found.ok_or_else(|| {
@@ -72,7 +69,7 @@ pub fn named<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Member, Failure
     })
 }
 
-/// The standby that is least behind; the primary if there is none.
+/// Returns the streaming standby with the least replay lag, or else the primary.
 fn best(cluster: &Cluster) -> Result<&Member, Failure> {
     let standbys = cluster
         .members

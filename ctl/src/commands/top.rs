@@ -1,4 +1,4 @@
-//! `pgctl top`: the cluster as it moves.
+//! `pgctl top`: shows a live view of the cluster.
 
 use super::Frame;
 use super::events::events;
@@ -35,7 +35,7 @@ pub struct Args {
     once: bool,
 }
 
-/// Where each node's WAL ended, and when that was seen.
+/// The samples from earlier refreshes: each node's WAL position, and when it was observed.
 #[derive(Default)]
 struct Positions {
     seen: BTreeMap<String, (Instant, u64)>,
@@ -62,20 +62,20 @@ impl Positions {
         ))
     }
 
-    /// Bytes a second since the last look; `None` after the first.
+    /// Returns the WAL rate in bytes per second since the previous sample, or `None` for the first sample.
     fn rate(&mut self, member: &Member, now: Instant) -> Option<u64> {
         let end = position(member.lsn.as_deref()?)?;
         let (at, before) = self.seen.insert(member.name.clone(), (now, end))?;
         let ms = u64::try_from(now.duration_since(at).as_millis())
             .ok()
             .filter(|ms| *ms > 0)?;
-        // After a rewind it begins further back.
+        // The position can move backward after a rewind.
         end.checked_sub(before)
             .map(|more| more.saturating_mul(1_000) / ms)
     }
 }
 
-/// An LSN as a number of bytes.
+/// Parses an LSN into a byte position.
 fn position(text: &str) -> Option<u64> {
     let (high, low) = text.split_once('/')?;
     let (high, low) = (
@@ -116,14 +116,14 @@ async fn show(frame: &Frame, args: &Args) -> Result<(), Failure> {
                 }
                 Some(page)
             }
-            // The cluster may be back the next time.
+            // Keep running, because the cluster may be reachable at the next refresh.
             Err(failure @ (Failure::Unreachable { .. } | Failure::Refused { .. })) if !args.once => {
                 failure.report();
                 None
             }
             Err(failure) => return Err(failure),
         };
-        // Rates need two looks.
+        // Rates need two samples, so `--once` skips the first page.
         if let Some(page) = page.filter(|_| !(first && args.once)) {
             if !args.once && std::io::stdout().is_terminal() {
                 output::clear_screen()?;
@@ -194,7 +194,7 @@ fn page<'a>(
     lines.join("\n")
 }
 
-/// The lease, and whatever takes its time.
+/// Describes the lease and the operations in progress.
 fn under_way(cluster: &Cluster) -> Vec<String> {
     let holder = cluster.members.iter().find(|member| member.holder);
     let lease = holder.and_then(|member| member.lease_left_ms);

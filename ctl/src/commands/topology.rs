@@ -1,4 +1,4 @@
-//! `pgctl topology`: who streams from whom.
+//! `pgctl topology`: shows the replication tree.
 
 use super::Frame;
 use super::list::{headline, notes};
@@ -23,7 +23,7 @@ pub async fn run(frame: &Frame, _: &Args) -> Result<(), Failure> {
     tree(&cluster).iter().try_for_each(output::one_line)
 }
 
-/// The members as lines of a tree. Each is shown once, whatever they say of their upstreams.
+/// Renders the members as a tree. Each appears exactly once, even if the reported upstreams are inconsistent.
 pub(super) fn tree(cluster: &Cluster) -> Vec<String> {
     let mut lines = Vec::new();
     let mut shown = vec![false; cluster.members.len()];
@@ -38,7 +38,7 @@ pub(super) fn tree(cluster: &Cluster) -> Vec<String> {
             branch(members, index, "", "", &mut shown, &mut lines);
         }
     }
-    // Standbys that name each other as upstream hang off nobody.
+    // Standbys whose upstreams form a cycle have no root and are still unvisited.
     for index in 0..members.len() {
         if !shown[index] {
             branch(members, index, "", "", &mut shown, &mut lines);

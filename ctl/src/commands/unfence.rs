@@ -1,4 +1,4 @@
-//! `pgctl unfence`: a node that was fenced by hand may run again.
+//! `pgctl unfence`: returns a manually fenced node to service.
 
 use super::Frame;
 use super::pause::report;

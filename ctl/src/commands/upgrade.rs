@@ -1,4 +1,4 @@
-//! `pgctl upgrade`: another major version, with a way back.
+//! `pgctl upgrade`: upgrades PostgreSQL to a new major version, with cutover and rollback.
 
 mod replacement;
 mod reports;
@@ -16,19 +16,19 @@ use std::time::{Duration, Instant};
 use tonic::Response;
 use tonic::transport::Channel;
 
-/// How often it is asked how far an order has come.
+/// The interval between status requests.
 const LOOK: Duration = Duration::from_millis(200);
-/// For so long nothing is said while an order is carried out.
+/// How long a phase may last before a notice is printed.
 const QUIET: Duration = Duration::from_secs(20);
-/// How often it is asked how long clients had to wait.
+/// The number of polls to wait for the measured write downtime.
 const LOOKS: u32 = 25;
-/// The same where the new version's servers have to start first.
+/// The same limit after `pg_upgrade`, when the new servers must start first.
 const IN_PLACE_LOOKS: u32 = 600;
-/// How often it is asked again for the reason why an order came to nothing.
+/// The number of polls to wait for the reason why a request was not executed.
 const REASON_LOOKS: u32 = 15;
 /// How long the agents may be unavailable after they have accepted a request.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// For what makes an agent look into every database.
+/// The timeout for requests that make an agent inspect every database.
 const LONG: Duration = Duration::from_secs(120);
 
 /// Upgrade PostgreSQL to a new major version, with a short cutover and rollback
@@ -224,7 +224,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             let question =
                 "Switch all clients back to the old version and lose all writes since the cutover?";
             output::warn_unlogged("the rollback");
-            // What is refused without the flag need not be asked first.
+            // Without `--accept-data-loss`, the agent rejects the request, so no prompt is needed.
             confirm(question, args.answer.yes || !args.accept_data_loss)?;
             // This rollback is never undone. An agent that still shows "switched" is only lagging.
             let request = DirectRequest {
@@ -290,7 +290,8 @@ async fn status(session: &Session) -> Result<Status, Failure> {
     ask(session, Intent::Read, asked).await
 }
 
-/// The status after a request was accepted. A failure to read it does not mean that the request failed.
+/// Returns the status after a request was accepted, retrying while the agents are unavailable. A failure to read it
+/// does not mean that the request failed.
 async fn progress(session: &Session) -> Result<Status, Failure> {
     let begun = Instant::now();
     loop {
@@ -308,7 +309,7 @@ fn unconfirmed(cause: &str) -> Failure {
     }
 }
 
-/// Whether `pg_upgrade` makes the new data.
+/// Returns whether the upgrade converts the data with `pg_upgrade` during the cutover.
 async fn is_in_place(session: &Session) -> Result<bool, Failure> {
     let upgrade = status(session).await?.upgrade;
     Ok(upgrade.is_some_and(|upgrade| !upgrade.pg_upgrade.is_empty()))
@@ -359,7 +360,7 @@ async fn direct(globals: &Globals, order: &str) -> Result<(), Failure> {
     show(globals.output, &status)
 }
 
-/// One table after the other.
+/// Compares the tables of the old and the new cluster, and prints each result as it arrives.
 async fn compare(globals: &Globals) -> Result<(), Failure> {
     let session = globals.session()?.at_least(crate::session::NO_TIMEOUT);
     let mut request = CompareRequest {
@@ -403,8 +404,10 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
     }
 }
 
-/// Gives an order and waits for what comes of it: one of the phases in `done`, or one of `undone` without the order; where `done` is
-/// empty, until there is no upgrade.
+/// Sends a request and waits for its result.
+///
+/// The request succeeds when the phase is in `done`, or, if `done` is empty, when the upgrade no longer exists. It
+/// fails when the phase is in `undone` and the request is no longer pending.
 async fn order(
     session: &Session,
     request: DirectRequest,
@@ -425,7 +428,7 @@ async fn order(
     let mut news = (String::new(), Instant::now());
     loop {
         let Some(upgrade) = last.upgrade else {
-            // Only an agent that has already moved to the new cluster knows of no upgrade after a finish.
+            // After a finish, only an agent that has already moved to the new cluster reports no upgrade.
             if let Some(finishing) = seen.filter(|it: &UpgradeState| it.replace && request.order == "finish")
             {
                 return Ok(UpgradeState {
@@ -465,7 +468,7 @@ async fn order(
             return Ok(upgrade);
         }
         if undone.contains(&upgrade.phase.as_str()) && upgrade.order.is_empty() {
-            // The reason is written down a moment after that clients stay.
+            // The reason is recorded shortly after the request is cleared, so wait for it briefly.
             if upgrade.note.is_empty() && reason_awaited > 0 {
                 reason_awaited -= 1;
                 tokio::time::sleep(LOOK).await;
@@ -487,7 +490,8 @@ async fn order(
     }
 }
 
-/// How long clients had to wait is known when the other side has let them in, a moment after it was written down that it shall.
+/// Polls until the write downtime is known. It is measured when the target cluster accepts clients, shortly after the
+/// phase changes.
 async fn with_its_pause(session: &Session, end: UpgradeState, looks: u32) -> UpgradeState {
     let mut end = end;
     for _ in 0..looks {

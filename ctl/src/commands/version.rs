@@ -1,4 +1,4 @@
-//! `pgctl version`: of this program, and of the agents where they are reached.
+//! `pgctl version`: shows the version of pgctl and, if they are reachable, of the agents.
 
 use super::Frame;
 use crate::failure::Failure;

@@ -1,4 +1,4 @@
-//! `pgctl wal`: the archived WAL.
+//! `pgctl wal`: inspects the WAL archive and fetches WAL files.
 
 mod get;
 mod holes;

@@ -1,4 +1,4 @@
-//! Agents that answer from a script, and the program run against them.
+//! Mock agents that respond from a script, and helpers that run `pgctl` against them.
 
 use proto::control::control_server::{Control, ControlServer};
 use proto::control::{
@@ -15,7 +15,7 @@ use tonic::{Code, Request, Response, Status};
 
 pub type Told = Result<Progress, Status>;
 
-/// An agent that answers as it was told to.
+/// A mock agent that responds according to its script.
 #[derive(Default, Clone)]
 pub struct Agent {
     pub script: Arc<Mutex<Script>>,
@@ -24,14 +24,15 @@ pub struct Agent {
 #[derive(Default)]
 pub struct Script {
     pub cluster: Cluster,
-    /// What each write is answered with; the last one again and again.
+    /// If set, the error that every write request returns.
     pub refusal: Option<Status>,
     pub risk: FailoverRisk,
     pub fence_test: wire::FenceTest,
-    /// The messages of each stream that is opened, one after the other. A stream without an outcome breaks off.
+    /// The messages for each stream, in the order in which streams are opened. A stream without an outcome simulates a
+    /// broken connection.
     pub streams: VecDeque<Vec<Told>>,
     pub events: Vec<Event>,
-    /// The request ids that were seen.
+    /// The request IDs that the agent has received.
     pub requests: Vec<String>,
 }
 
@@ -54,7 +55,7 @@ impl Agent {
         let messages = script.streams.pop_front().unwrap_or_default();
         let (tell, told) = tokio::sync::mpsc::channel(messages.len().max(1));
         for message in messages {
-            tell.try_send(message).expect("room");
+            tell.try_send(message).expect("the channel has capacity");
         }
         Ok(Response::new(ReceiverStream::new(told)))
     }
@@ -97,7 +98,7 @@ impl Control for Agent {
         let events = self.script.lock().expect("no panic").events.clone();
         let (tell, told) = tokio::sync::mpsc::channel(events.len().max(1));
         for event in events.into_iter().filter(|event| event.number >= from) {
-            tell.try_send(Ok(event)).expect("room");
+            tell.try_send(Ok(event)).expect("the channel has capacity");
         }
         Ok(Response::new(ReceiverStream::new(told)))
     }
@@ -286,7 +287,7 @@ impl Control for Agent {
     }
 }
 
-/// A running agent; it ends with the test.
+/// A running mock agent, which stops on drop.
 pub struct Running {
     pub agent: Agent,
     pub address: SocketAddr,
@@ -341,7 +342,7 @@ pub fn refusal(code: Code, id: &'static str, message: &str, next: &str) -> Statu
     status
 }
 
-/// An address on which nobody listens.
+/// Returns a local address with no listener.
 pub fn nobody() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0")
         .and_then(|listener| listener.local_addr())
@@ -359,7 +360,7 @@ pub fn pgctl(endpoints: &[SocketAddr], words: &[&str]) -> Output {
 }
 
 pub fn code(output: &Output) -> i32 {
-    output.status.code().expect("it ended by itself")
+    output.status.code().expect("pgctl was not killed by a signal")
 }
 
 pub fn out(output: &Output) -> String {

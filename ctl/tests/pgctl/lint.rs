@@ -1,4 +1,4 @@
-//! `pgctl ddl lint` as programs of others run it: forms, configuration, thresholds, exit codes.
+//! Tests `pgctl ddl lint` as CI systems use it: output formats, configuration, thresholds and exit codes.
 
 use crate::agent::{code, err, json, out};
 use std::path::Path;
@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 const SCRIPT: &str = "CREATE INDEX i ON t (a);\nALTER TABLE t DISABLE TRIGGER ALL;\n";
 
 fn folder() -> tempfile::TempDir {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     std::fs::write(folder.path().join("up.sql"), SCRIPT).expect("written");
     folder
 }
@@ -61,7 +61,7 @@ fn the_threshold_decides_the_exit_code_and_hides_nothing() {
     assert_eq!(
         code(&lint(folder.path(), &["up.sql"])),
         2,
-        "what is not read is neither clean nor a finding"
+        "a parse error has its own exit code"
     );
 }
 
@@ -80,7 +80,7 @@ fn the_configuration_is_found_beside_or_named_and_the_command_line_wins() {
     std::fs::write(folder.path().join("other.toml"), "").expect("written");
     let named = lint(folder.path(), &["--config", "other.toml", "up.sql"]);
     assert!(out(&named).contains("H45"), "{}", out(&named));
-    // DETACH CONCURRENTLY is as old as 14: what is said of DETACH depends on the version.
+    // DETACH CONCURRENTLY requires PostgreSQL 14, so the suggestion depends on the version.
     std::fs::write(folder.path().join("up.sql"), "ALTER TABLE p DETACH PARTITION c;").expect("written");
     let by_file = out(&lint(folder.path(), &["up.sql"]));
     let by_option = out(&lint(folder.path(), &["--pg", "18", "up.sql"]));
@@ -110,7 +110,7 @@ fn with_transaction_each_file_is_one() {
     assert!(out(&whole).contains("H75"), "{}", out(&whole));
 }
 
-/// Whatever is given: an answer in every form that says where and why, and never silence.
+/// Invalid input is never ignored: every output format reports its location and the reason.
 #[test]
 fn what_is_no_sql_is_said_with_its_place_in_every_form() {
     let words = |count: usize| format!("SELECT {};", vec!["1"; count].join(" + ")).into_bytes();
@@ -122,7 +122,7 @@ fn what_is_no_sql_is_said_with_its_place_in_every_form() {
                 .flat_map(u16::to_le_bytes),
         )
         .collect();
-    // The file, the line that is named, what is said, and whether it counts as not read.
+    // Each case is (name, contents, reported line, expected text, whether it counts as unreadable).
     let cases: [(&str, Vec<u8>, u64, &str, bool); 12] = [
         (
             "bad",
@@ -180,7 +180,7 @@ fn what_is_no_sql_is_said_with_its_place_in_every_form() {
         ),
     ];
     for (name, bytes, line, why, unread) in cases {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         std::fs::write(folder.path().join("x.sql"), bytes).expect("written");
         let done = lint(folder.path(), &["x.sql"]);
         let said = out(&done);
@@ -226,7 +226,7 @@ fn what_is_no_sql_is_said_with_its_place_in_every_form() {
     }
 }
 
-/// What is not in the text is not guessed.
+/// The linter does not guess effects that the text does not show.
 #[test]
 fn blocks_and_functions_are_said_to_be_opaque() {
     for (sql, severity) in [
@@ -244,7 +244,7 @@ fn blocks_and_functions_are_said_to_be_opaque() {
         ("SELECT change_it(id) FROM t;", "advice"),
         ("SELECT count(id) FROM t;", ""),
     ] {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         std::fs::write(folder.path().join("x.sql"), sql).expect("written");
         let document = json(&lint(folder.path(), &["-o", "json", "x.sql"]));
         let findings = document["statements"][0]["findings"]
@@ -257,12 +257,12 @@ fn blocks_and_functions_are_said_to_be_opaque() {
     }
 }
 
-/// Larger than any change of a schema: refused before it is in memory.
+/// A file larger than any schema change is rejected before it is loaded into memory.
 #[test]
 fn a_file_that_is_too_large_is_refused_without_being_read_whole() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let file = std::fs::File::create(folder.path().join("x.sql")).expect("made");
-    // Sparse: it takes no room on the disk, and would not fit into memory.
+    // The file is sparse, so it uses no disk space, but it would not fit in memory.
     file.set_len(1 << 40).expect("large");
     let done = lint(folder.path(), &["x.sql"]);
     assert_eq!(code(&done), 2);
@@ -294,10 +294,10 @@ fn a_schema_that_is_none_is_refused() {
     assert!(err(&done).contains("s.sql:2: "), "{}", err(&done));
 }
 
-/// What `apply` would run, and in which order.
+/// The linter reads the same files, in the same order, as `apply` would run.
 #[test]
 fn a_directory_is_read_as_tools_of_migration_run_it_without_the_way_back() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let write = |name: &str, text: &str| {
         let path = folder.path().join(name);
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("made");
@@ -339,12 +339,12 @@ fn a_directory_is_read_as_tools_of_migration_run_it_without_the_way_back() {
         ],
         "{document}"
     );
-    // By the time of a later migration the table is in use.
+    // A later migration must assume that the table is in use.
     assert_eq!(
         document["statements"][1]["findings"].as_array().map(Vec::len),
         Some(1)
     );
-    // As a shell writes out *.sql; and by itself.
+    // A down migration is skipped when listed with other files, as by `*.sql`, and read when given alone.
     let all = out(&lint(folder.path(), &["m/V11/down.sql", "m/V11/up.sql"]));
     assert!(
         !all.contains("DROP TABLE") && all.contains("m/V11/down.sql:1: note: skipped"),
@@ -356,7 +356,7 @@ fn a_directory_is_read_as_tools_of_migration_run_it_without_the_way_back() {
 
 #[test]
 fn a_fix_leaves_the_way_back_in_its_file() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let script =
         "-- +goose NO TRANSACTION\n-- +goose Up\nCREATE INDEX i ON t (a);\n-- +goose Down\nDROP INDEX i;\n";
     std::fs::write(folder.path().join("x.sql"), script).expect("written");
@@ -367,7 +367,7 @@ fn a_fix_leaves_the_way_back_in_its_file() {
 
 #[test]
 fn a_folder_is_read_in_the_order_of_its_tool() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let write = |path: &str, text: &str| {
         let path = folder.path().join(path);
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("made");
@@ -385,7 +385,7 @@ fn a_folder_is_read_in_the_order_of_its_tool() {
     write("sql/verify/first.sql", "SELECT nothing;");
     for directory in ["diesel", "sql", "sql/deploy", "."] {
         let done = lint(folder.path(), &["-o", "json", directory]);
-        // An index of a table that is not known would be a danger.
+        // In the wrong order, the index would be on an unknown table, which is a danger.
         assert_eq!(code(&done), 0, "{directory}: {}", out(&done));
         let said = json(&done).to_string();
         assert!(

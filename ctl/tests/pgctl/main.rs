@@ -1,4 +1,4 @@
-//! The program itself against agents that answer from a script: what it prints, and with which code it ends.
+//! Runs the `pgctl` binary against scripted agents, and checks its output and exit codes.
 
 mod agent;
 mod lint;
@@ -311,7 +311,7 @@ fn nobody_to_ask_ends_with_four_and_names_whom_was_tried() {
 
 #[test]
 fn an_agent_that_takes_the_request_and_hangs_leaves_the_outcome_unknown() {
-    // Accepted by the kernel, answered by nobody.
+    // The kernel accepts connections on this socket, but nothing ever responds.
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("bound");
     let read = pgctl(&[address], &["list", "--timeout", "0.3"]);

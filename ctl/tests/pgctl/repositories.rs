@@ -1,4 +1,4 @@
-//! Repositories without any agent.
+//! Tests the repository commands without an agent.
 
 use crate::agent::*;
 use repository::{Dump, DumpWriter, Line, Repository, RepositoryConfig};
@@ -9,13 +9,13 @@ use std::process::Output;
 const DUMP: &str = "by-hand-shop-0";
 const ROWS: &[u8] = b"a database and its rows";
 
-/// The same dump in two repositories.
+/// Writes the same dump to two repositories.
 fn dumped(places: [&Path; 2]) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
         let mut repositories = Vec::new();
         for (name, place) in ["near", "far"].into_iter().zip(places) {
-            fs::create_dir(place).expect("a folder");
+            fs::create_dir(place).expect("a directory");
             let config = RepositoryConfig::directory(name, place);
             repositories.push(Repository::open_to_write(&config, None).await.expect("opens"));
         }
@@ -30,10 +30,10 @@ fn dumped(places: [&Path; 2]) {
     });
 }
 
-/// As docs/backup.md has it.
+/// Follows the procedure in `docs/backup.md`.
 #[test]
 fn an_emptied_repository_is_begun_anew_and_filled_from_another_one() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let place = |name: &str| folder.path().join(name);
     let (near, far, file) = (place("near"), place("far"), place("node.toml"));
     dumped([&near, &far]);
@@ -55,7 +55,7 @@ fn an_emptied_repository_is_begun_anew_and_filled_from_another_one() {
     let copy = "repo copy --from far --to near";
 
     fs::remove_dir_all(&near).expect("is emptied");
-    fs::create_dir(&near).expect("a folder");
+    fs::create_dir(&near).expect("a directory");
     let early = run(copy, &[]);
     assert_eq!(code(&early), 1);
     assert!(err(&early).contains("pgctl repo adopt"), "{}", err(&early));

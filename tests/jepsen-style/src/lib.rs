@@ -1,12 +1,11 @@
-//! Whole clusters under faults, with clients whose histories are checked: in the manner of Jepsen.
+//! A Jepsen-style test suite: injects faults into real clusters and checks the clients' histories.
 //!
-//! | to | see |
-//! |---|---|
-//! | judge a history | [`checker`]: pure functions, which know nothing of clusters |
-//! | make one | [`workload`]: clients, what they ask for and what they remember |
-//! | break things | [`nemesis`]: faults, schedules from a seed, and how each fault is made and mended |
-//! | issue commands meanwhile | [`operator`], with the pooler, replicas and repository of [`environment`] |
-//! | do all of it | [`run`] |
+//! * [`checker`]: pure functions that check a history, independent of the cluster code.
+//! * [`workload`]: the clients, which produce the histories.
+//! * [`nemesis`]: the faults, their seeded schedule, and how each is injected and healed.
+//! * [`operator`]: issues `pgctl` commands during the faults.
+//! * [`environment`]: the pooler, replicas and repository that the operator uses.
+//! * [`run`]: combines all of these into one run.
 
 pub mod checker;
 pub mod environment;
@@ -16,5 +15,5 @@ pub mod rng;
 pub mod run;
 pub mod workload;
 
-/// Set in the environment of a process that has a mount namespace of its own.
+/// The environment variable that is set once the process runs in a private mount namespace.
 pub const OWN_MOUNTS: &str = "PGCTL_JEPSEN_OWN_MOUNTS";

@@ -1,4 +1,4 @@
-//! `jepsen`: see `jepsen --help`.
+//! The command-line entry point of the fault injection suite. See `jepsen --help`.
 
 use anyhow::{Context, Result};
 use clap::Parser;
@@ -26,8 +26,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Becomes itself again in a mount namespace of its own, where it has not: what is mounted there goes with this process,
-/// however it ends.
+/// Re-executes this program in a private mount namespace, unless it is already in one or is not root. Its mounts then
+/// disappear when it exits, even after a crash.
 fn in_own_mounts() -> Result<()> {
     if std::env::var_os(jepsen::OWN_MOUNTS).is_some() || !nix::unistd::Uid::effective().is_root() {
         return Ok(());

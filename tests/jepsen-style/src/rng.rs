@@ -1,21 +1,20 @@
-//! A small generator of its own, so that a seed means the same schedule whatever version of whatever library is used.
+//! A small random number generator. It has no dependencies, so that a seed always produces the same schedule.
 
 /// SplitMix64.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// The generator of a seed.
     pub fn new(seed: u64) -> Rng {
         Rng(seed)
     }
 
-    /// An independent generator, for one of several users of a seed.
+    /// Returns an independent generator derived from this one.
     pub fn fork(&mut self) -> Rng {
         Rng(self.next())
     }
 
-    /// Any number.
+    /// Returns the next random number.
     #[allow(
         clippy::should_implement_trait,
         reason = "it never ends, so it is no iterator"
@@ -28,17 +27,17 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number below `end`; 0 if `end` is 0.
+    /// Returns a number below `end`, or 0 if `end` is 0.
     pub fn below(&mut self, end: u64) -> u64 {
         self.next() % end.max(1)
     }
 
-    /// A number from `from` to `to`, both included.
+    /// Returns a number in `from..=to`.
     pub fn between(&mut self, from: u64, to: u64) -> u64 {
         from + self.below(to - from + 1)
     }
 
-    /// True in `percent` of a hundred calls.
+    /// Returns true with a probability of `percent` percent.
     pub fn chance(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }

@@ -1,5 +1,4 @@
-//! The program itself, for some minutes, as a part of CI: three nodes in quorum mode, and every fault that this machine
-//! can make.
+//! Runs the suite briefly in CI, with three nodes in quorum mode and every fault that this machine supports.
 
 use anyhow::{Context, Result, ensure};
 use lab::children::{self, Lifetime};
@@ -7,7 +6,7 @@ use serde_json::Value;
 use std::path::Path;
 use std::process::Stdio;
 
-/// How long faults are made, seconds.
+/// The duration of the fault schedule, in seconds.
 const TIME: &str = "120";
 
 /// Runs the program, which must find no violation. Returns the summary and the output.
@@ -44,13 +43,13 @@ fn run(name: &str, arguments: &[&str]) -> Result<(Value, String)> {
     Ok((summary, said))
 }
 
-/// Always the same schedule, so that a red run can be repeated; `make jepsen` is for new ones.
+/// Uses a fixed seed, so that a failure can be reproduced. `make jepsen` explores new schedules.
 #[test]
 fn a_short_run_holds() -> Result<()> {
     let (summary, said) = run("jepsen", &["--nemeses", "all", "--time", TIME])?;
     let faults = summary["faults"].as_array().context("a list of faults")?;
     let made = faults.iter().filter(|fault| fault["note"].is_null());
-    ensure!(made.count() >= 10, "hardly anything was broken:\n{said}");
+    ensure!(made.count() >= 10, "too few faults were injected:\n{said}");
     for workload in [
         "set",
         "register",

@@ -1,14 +1,15 @@
-//! Where the programs are that the lab runs.
+//! Locates the pgctl and PostgreSQL binaries.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 
-/// A program of this project (`pgctl-agent`, `pgctl`): in `PGCTL_BIN_DIR` if that is set, else in the target folder
-/// that the running program comes from.
+/// Returns the path of one of this project's binaries, such as `pgctl-agent`. Searches `PGCTL_BIN_DIR` if it is set,
+/// and otherwise the running program's target directory.
 ///
 /// # Errors
-/// It is not there; the error says how to build it.
+///
+/// Fails with build instructions if the binary does not exist.
 pub fn ours(name: &str) -> Result<PathBuf> {
     let dir = match std::env::var_os("PGCTL_BIN_DIR") {
         Some(dir) => PathBuf::from(dir),
@@ -32,11 +33,12 @@ pub fn ours(name: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Server programs to test with, one folder for each version: those in `PGCTL_TEST_PG_BINDIRS` (separated by colons)
-/// if that is set, else `/usr/lib/postgresql/*/bin`. Oldest first.
+/// Returns the PostgreSQL binary directories to test with, oldest version first. Uses the colon-separated
+/// `PGCTL_TEST_PG_BINDIRS` if it is set, and otherwise `/usr/lib/postgresql/*/bin`.
 ///
 /// # Errors
-/// There are none.
+///
+/// Fails if there are none.
 pub fn postgres_bin_dirs() -> Result<Vec<PathBuf>> {
     let mut found: Vec<PathBuf> = match std::env::var("PGCTL_TEST_PG_BINDIRS") {
         Ok(list) if !list.is_empty() => list.split(':').map(PathBuf::from).collect(),
@@ -57,15 +59,12 @@ pub fn postgres_bin_dirs() -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// The newest of [`postgres_bin_dirs`].
-///
-/// # Errors
-/// There are none.
+/// Returns the newest of [`postgres_bin_dirs`].
 pub fn newest_postgres() -> Result<PathBuf> {
     postgres_bin_dirs()?.pop().context("there is at least one")
 }
 
-/// The version in `…/postgresql/15/bin`; 0 if the path does not tell.
+/// Returns the major version in a path such as `/usr/lib/postgresql/15/bin`, or 0 if there is none.
 pub fn major_version(bin_dir: &Path) -> u32 {
     bin_dir
         .parent()

@@ -1,4 +1,4 @@
-//! Child processes that cannot outlive the run that made them.
+//! Spawns child processes that cannot outlive the test process.
 
 use std::ffi::OsStr;
 use std::process::{Child, Command};
@@ -8,19 +8,20 @@ use std::thread;
 
 use anyhow::{Context, Result, anyhow};
 
-/// Whether a child dies with this process, however this process ends (SIGKILL included), or lives on.
+/// Whether a child dies when this process exits for any reason, including `SIGKILL`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lifetime {
-    /// The kernel kills the child when this process ends.
+    /// The kernel kills the child when this process exits.
     WithUs,
-    /// The child lives on: for `make demo KEEP=1`.
+    /// The child keeps running. Used by `make demo KEEP=1`.
     Own,
 }
 
-/// A command for `program`, to be completed by the caller and started with [`spawn`].
+/// Returns a command for `program`, which the caller completes and starts with [`spawn`].
 ///
-/// It runs in its own session, like a service, so it gets no signals from the terminal. This also matters under load:
-/// with autogroup scheduling a session shares one CPU weight, and the agents' raised priority would starve the test.
+/// The program runs in its own session, like a service, so it gets no signals from the terminal. This also matters
+/// under load: with autogroup scheduling a session shares one CPU weight, and the agents' raised priority would starve
+/// the test.
 pub fn command(program: impl AsRef<OsStr>, lifetime: Lifetime) -> Command {
     // `setsid` and `setpriv` replace themselves with the program, so no unsafe `pre_exec` is needed.
     let mut command = Command::new("setsid");
@@ -31,10 +32,7 @@ pub fn command(program: impl AsRef<OsStr>, lifetime: Lifetime) -> Command {
     command
 }
 
-/// Starts a command made by [`command`].
-///
-/// # Errors
-/// The program cannot be started; the error names it.
+/// Starts a command created by [`command`].
 pub fn spawn(command: Command) -> Result<Child> {
     let name = format!("{command:?}");
     let (answer, result) = channel();
@@ -49,15 +47,17 @@ pub fn spawn(command: Command) -> Result<Child> {
 
 type Job = (Command, Sender<std::io::Result<Child>>);
 
-/// "Dies with its parent" means in Linux: with the *thread* that made it. Test threads and runtime workers come and
-/// go, so one thread that lives as long as the process makes all children.
+/// Returns the channel to the thread that spawns all children.
+///
+/// Linux sends the parent-death signal when the spawning *thread* exits. Test threads and runtime workers are
+/// short-lived, so a dedicated thread that lasts as long as the process is used.
 fn spawner() -> &'static Sender<Job> {
     static SPAWNER: OnceLock<Sender<Job>> = OnceLock::new();
     SPAWNER.get_or_init(|| {
         let (jobs, inbox) = channel::<Job>();
         thread::spawn(move || {
             for (mut command, answer) in inbox {
-                // Nobody waits for the answer any more only if the caller's thread panicked: nothing to tell then.
+                // The receiver is gone only if the caller panicked.
                 let _ = answer.send(command.spawn());
             }
         });

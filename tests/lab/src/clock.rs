@@ -1,28 +1,27 @@
-//! One clock for everything that the lab measures.
+//! The monotonic clock for all of the lab's measurements.
 
 use std::time::Duration;
 
 use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-/// A moment of `CLOCK_MONOTONIC`, in nanoseconds. Comparable between all processes of one machine, whatever
-/// namespace they live in (the lab never makes time namespaces), unlike `std::time::Instant`, which hides its value.
+/// A `CLOCK_MONOTONIC` timestamp in nanoseconds. Unlike the opaque `std::time::Instant`, it can be compared across
+/// processes, because the lab never creates time namespaces.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Serialize, Deserialize)]
 pub struct Mono(u64);
 
 impl Mono {
-    /// The present moment.
     pub fn now() -> Mono {
         let t = clock_gettime(ClockId::CLOCK_MONOTONIC).expect("Linux always has CLOCK_MONOTONIC");
         Mono(t.tv_sec() as u64 * 1_000_000_000 + t.tv_nsec() as u64)
     }
 
-    /// Nanoseconds since the clock's own beginning: for arithmetic outside of the lab.
+    /// Returns the raw clock value.
     pub fn nanos(self) -> u64 {
         self.0
     }
 
-    /// The moment at which the wall clock showed so many microseconds since 1970, if nobody has set it since.
+    /// Converts microseconds since the Unix epoch, assuming that the wall clock has not been stepped since then.
     pub fn of_wall_clock(micros: u64) -> Mono {
         let wall = clock_gettime(ClockId::CLOCK_REALTIME).expect("Linux always has CLOCK_REALTIME");
         let now = wall.tv_sec() as u64 * 1_000_000_000 + wall.tv_nsec() as u64;
@@ -34,12 +33,12 @@ impl Mono {
         Mono(ms * 1_000_000)
     }
 
-    /// How long after `earlier` this is; zero if it is not after it.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     pub fn since(self, earlier: Mono) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 
-    /// The moment `later` after this one.
+    /// Returns this timestamp advanced by `later`.
     pub fn plus(self, later: Duration) -> Mono {
         Mono(self.0 + later.as_nanos() as u64)
     }

@@ -1,4 +1,4 @@
-//! Several nodes that belong together.
+//! A test cluster: its nodes, waits for cluster states, `pgctl` calls and network faults.
 
 pub(crate) mod builder;
 
@@ -16,13 +16,13 @@ use crate::node::Node;
 use crate::node_config::NodeSection;
 use crate::{binaries, failovers};
 
-/// A cluster. Dropping it cuts the power of its nodes.
+/// A test cluster. Dropping it powers off its nodes.
 #[derive(Debug)]
 pub struct Cluster {
-    // Dropped in this order: no node may run on in a folder that is being removed.
+    // Field order matters: the nodes must stop before the lab removes their directories.
     nodes: Vec<Node>,
     lab: Lab,
-    /// What `pgctl` is given.
+    /// The secret file that is passed to `pgctl`.
     pub secret: Option<PathBuf>,
     expects_failovers: bool,
 }
@@ -44,30 +44,30 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    /// The lab it is in.
     pub fn lab(&self) -> &Lab {
         &self.lab
     }
 
-    /// Every node, servers first, then witnesses.
+    /// Returns all nodes: data nodes first, then witnesses.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// The names of all nodes, for a loop that changes them.
+    /// Returns the names of all nodes, for loops that need to mutate them.
     pub fn names(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.name().to_owned()).collect()
     }
 
-    /// The nodes that have a server.
+    /// Returns the nodes that run PostgreSQL.
     pub fn data_nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.iter().filter(|node| !node.is_witness())
     }
 
-    /// A node by name.
+    /// Returns the node with this name.
     ///
     /// # Panics
-    /// There is none of that name: a mistake in the test.
+    ///
+    /// Panics if there is no such node.
     pub fn node(&self, name: &str) -> &Node {
         self.nodes
             .iter()
@@ -75,23 +75,22 @@ impl Cluster {
             .unwrap_or_else(|| panic!("there is no node {name}"))
     }
 
-    /// A node by name, to switch on or off.
+    /// Returns the node with this name, mutably.
     ///
     /// # Panics
-    /// There is none of that name: a mistake in the test.
+    ///
+    /// Panics if there is no such node.
     pub fn node_mut(&mut self, name: &str) -> &mut Node {
         let found = self.nodes.iter_mut().find(|node| node.name() == name);
         found.unwrap_or_else(|| panic!("there is no node {name}"))
     }
 
-    /// A further node with a server, still off and on a host of its own, that is in no member list and asks the
-    /// others to let it in. It is not part of this value before [`Cluster::take_in`].
-    ///
-    /// # Errors
-    /// No free ports, or its folder cannot be made.
+    /// Creates another data node on a new host, without starting it. It is in no member list, so it asks to join when
+    /// started. Call [`Cluster::take_in`] to add it to this value.
     ///
     /// # Panics
-    /// The cluster has no data node to take after.
+    ///
+    /// Panics if the cluster has no data node to copy the configuration from.
     pub fn spare(&self, name: &str) -> Result<Node> {
         let pattern = self.data_nodes().next().expect("a cluster has a data node");
         let mut config = pattern.config.clone();
@@ -114,25 +113,23 @@ impl Cluster {
         Ok(Node::new(host, config))
     }
 
-    /// Makes a node part of this value: it is counted, asked and cut like the first ones.
+    /// Adds a node to this value, so that waits, queries and network faults include it.
     pub fn take_in(&mut self, node: Node) {
         self.nodes.push(node);
     }
 
-    /// Takes a node out of this value: it is counted, asked and cut no more. Dropping it cuts its power.
+    /// Removes a node from this value and returns it. Dropping the node powers it off.
     ///
     /// # Panics
-    /// There is none of that name: a mistake in the test.
+    ///
+    /// Panics if there is no such node.
     pub fn take_out(&mut self, name: &str) -> Node {
         let found = self.nodes.iter().position(|node| node.name() == name);
         self.nodes
             .remove(found.unwrap_or_else(|| panic!("there is no node {name}")))
     }
 
-    /// Starts the agent of every node whose agent does not run.
-    ///
-    /// # Errors
-    /// See [`Node::start`].
+    /// Starts every agent that is not running.
     pub async fn start(&mut self) -> Result<()> {
         for node in &mut self.nodes {
             if node.agent_pid().is_none() {
@@ -142,17 +139,18 @@ impl Cluster {
         Ok(())
     }
 
-    /// The addresses of all servers, for clients.
+    /// Returns the client addresses of all servers.
     pub fn pg_addresses(&self) -> Vec<SocketAddr> {
         self.data_nodes()
             .filter_map(|node| node.pg_address().ok())
             .collect()
     }
 
-    /// The name of the node whose `/primary` answers 200.
+    /// Returns the name of the node whose `/primary` endpoint responds with 200.
     ///
     /// # Errors
-    /// None does, or (a bug of the agent, and the worst one) several do.
+    ///
+    /// Fails if no node does. Also fails if several do, which is a safety violation.
     pub async fn primary(&self) -> Result<String> {
         let mut found = Vec::new();
         for node in self.data_nodes().filter(|node| node.host().is_on()) {
@@ -174,26 +172,24 @@ impl Cluster {
     /// Waits until some node is primary, and returns its name.
     ///
     /// # Errors
-    /// None is after `deadline`; the error holds the ends of the agents' logs.
+    ///
+    /// Fails after `deadline`, with the tails of the agents' logs.
     pub async fn wait_for_primary(&self, deadline: Duration) -> Result<String> {
         self.explained(wait_until("there is a primary", deadline, || self.primary()).await)
     }
 
-    /// Waits until there is a primary and `standbys` servers stream from it, all of them counted by it as
-    /// synchronous candidates (in mode `async`: just streaming), and the change that made them so is complete.
-    /// PostgreSQL is asked for the first, `pgctl` for the second. Returns the primary's name.
+    /// Waits until `standbys` servers stream from a primary as synchronous candidates, and `pgctl status` shows that
+    /// the synchronous set is stable. In `async` mode, streaming is enough. Returns the primary's name.
     ///
     /// # Errors
-    /// It is not so after `deadline`; the error holds the ends of the agents' logs.
+    ///
+    /// Fails after `deadline`, with the tails of the agents' logs.
     pub async fn wait_in_sync(&self, standbys: usize, deadline: Duration) -> Result<String> {
         let what = format!("{standbys} standbys are in sync");
         self.explained(wait_until(&what, deadline, || self.primary_with_standbys(standbys)).await)
     }
 
-    /// Waits until every data node that is on takes part, as in [`Cluster::wait_in_sync`].
-    ///
-    /// # Errors
-    /// It is not so after `deadline`.
+    /// Like [`Cluster::wait_in_sync`], for all data nodes that are powered on.
     pub async fn wait_all_in_sync(&self, deadline: Duration) -> Result<String> {
         let on = self.data_nodes().filter(|node| node.host().is_on()).count();
         self.wait_in_sync(on.saturating_sub(1), deadline).await
@@ -213,7 +209,7 @@ impl Cluster {
         if found != standbys {
             bail!("{primary} counts {found} of {standbys} standbys; pg_stat_replication: {rows:?}");
         }
-        // Until the change of the synchronous set is complete, the loss of one more node is not survived.
+        // The cluster tolerates the loss of another node only after the synchronous set has finished changing.
         let status: serde_json::Value =
             serde_json::from_str(&self.pgctl_ok(&["status", "-o", "json"]).await?)?;
         if status["sync"]["changing"] != serde_json::Value::Bool(false) {
@@ -235,7 +231,7 @@ impl Cluster {
         })
     }
 
-    /// Every agent's address as `pgctl --endpoint` takes it.
+    /// Returns all agents' addresses in the format of `pgctl --endpoint`.
     pub fn endpoints(&self) -> String {
         self.nodes
             .iter()
@@ -244,16 +240,13 @@ impl Cluster {
             .join(",")
     }
 
-    /// A node's configuration file, as `--config` takes it.
+    /// Returns the path of a node's `node.toml`, for `--config`.
     pub fn config_of(&self, name: &str) -> String {
         let path = self.node(name).host().dir().join("node.toml");
         path.display().to_string()
     }
 
-    /// A `pgctl` command with this cluster's endpoints and secret.
-    ///
-    /// # Errors
-    /// `pgctl` is not built.
+    /// Returns a `pgctl` command with this cluster's endpoints and secret.
     pub fn pgctl_command(&self) -> Result<Command> {
         let mut command = Command::new(binaries::ours("pgctl")?);
         command
@@ -263,23 +256,25 @@ impl Cluster {
         Ok(command)
     }
 
-    /// Runs `pgctl` against this cluster to its end.
+    /// Runs `pgctl` against this cluster and returns its output.
     ///
     /// # Errors
-    /// It is not built, or cannot be run. How it ended is in the output.
+    ///
+    /// Fails only if `pgctl` cannot be run. A nonzero exit status is not an error.
     pub async fn pgctl(&self, args: &[&str]) -> Result<Output> {
         let mut command = self.pgctl_command()?;
         command.args(args);
-        // Whoever gives up waiting must not leave it at work.
+        // Kill the command if the caller stops waiting for it.
         let mut command = tokio::process::Command::from(command);
         let done = command.kill_on_drop(true).output().await;
         done.with_context(|| format!("cannot run pgctl {}", args.join(" ")))
     }
 
-    /// Runs `pgctl`, which must succeed, and returns what it printed.
+    /// Runs `pgctl` and returns its standard output.
     ///
     /// # Errors
-    /// It failed; the error holds what it said.
+    ///
+    /// Fails with the command's output if the exit status is nonzero.
     pub async fn pgctl_ok(&self, args: &[&str]) -> Result<String> {
         let done = self.pgctl(args).await?;
         let said = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
@@ -295,67 +290,50 @@ impl Cluster {
         Ok(String::from_utf8_lossy(&done.stdout).into_owned())
     }
 
-    /// Takes a node off the network altogether, clients included.
+    /// Disconnects a node from all other hosts and from the clients.
     ///
     /// # Errors
-    /// The lab has no network (see `Lab::with_hosts`).
+    ///
+    /// Like all network faults, fails unless the lab was created with `Lab::with_hosts`.
     pub fn isolate(&self, node: &str) -> Result<()> {
         self.lab.network()?.cut(self.node(node).host().end()?, End::Any)
     }
 
-    /// Takes a node away from all other hosts; clients still reach it.
-    ///
-    /// # Errors
-    /// The lab has no network.
+    /// Disconnects a node from the other nodes. Clients can still reach it.
     pub fn isolate_from_peers(&self, node: &str) -> Result<()> {
         let mut others = self.nodes.iter().filter(|other| other.name() != node);
         others.try_for_each(|other| self.cut(node, other.name()))
     }
 
-    /// Cuts the connection between two nodes, both ways.
-    ///
-    /// # Errors
-    /// The lab has no network.
+    /// Drops all packets between two nodes, in both directions.
     pub fn cut(&self, a: &str, b: &str) -> Result<()> {
         self.lab
             .network()?
             .cut(self.node(a).host().end()?, self.node(b).host().end()?)
     }
 
-    /// Drops what `from` sends to `to`; the other way stays open.
-    ///
-    /// # Errors
-    /// The lab has no network.
+    /// Drops packets from `from` to `to`, but not in the other direction.
     pub fn cut_one_way(&self, from: &str, to: &str) -> Result<()> {
         self.lab
             .network()?
             .cut_one_way(self.node(from).host().end()?, self.node(to).host().end()?)
     }
 
-    /// Drops everything that `node` sends (to anyone); it still hears.
-    ///
-    /// # Errors
-    /// The lab has no network.
+    /// Drops all packets that `node` sends. It can still receive.
     pub fn mute(&self, node: &str) -> Result<()> {
         self.lab
             .network()?
             .cut_one_way(self.node(node).host().end()?, End::Any)
     }
 
-    /// Drops everything sent to `node` (by anyone); it is still heard.
-    ///
-    /// # Errors
-    /// The lab has no network.
+    /// Drops all packets sent to `node`. It can still send.
     pub fn deafen(&self, node: &str) -> Result<()> {
         self.lab
             .network()?
             .cut_one_way(End::Any, self.node(node).host().end()?)
     }
 
-    /// Undoes every cut.
-    ///
-    /// # Errors
-    /// The lab has no network.
+    /// Removes all network faults.
     pub fn heal(&self) -> Result<()> {
         self.lab.network()?.heal()
     }

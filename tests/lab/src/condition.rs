@@ -1,4 +1,4 @@
-//! Waiting for conditions, never for durations.
+//! Polls for conditions, so that tests need no fixed sleeps.
 
 use std::future::Future;
 use std::time::Duration;
@@ -6,22 +6,22 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// The shortest and the longest pause between two looks.
+/// The shortest and the longest pause between two checks.
 const LOOK_AGAIN: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(250));
 
-/// How long to wait before the next look at something that has been waited for that long already.
+/// Returns the pause before the next check, given the time waited so far.
 ///
-/// One part in twenty: what is measured is not blurred by more, and whoever waits for long does not keep the machine busy
-/// with looking, which would make everybody wait longer.
+/// The pause is 5% of that time. This bounds the error of time measurements, and keeps long waits from loading the
+/// machine.
 fn pause_after(waited: Duration) -> Duration {
     (waited / 20).clamp(LOOK_AGAIN.0, LOOK_AGAIN.1)
 }
 
-/// Looks until `look` succeeds and returns what it found.
+/// Polls until `look` succeeds, and returns its result.
 ///
-/// `look` fails as long as the condition does not hold, with an error that says what was seen instead. If it still
-/// fails after `deadline`, the last of these errors is returned, with `what` (a clause: "n2 is primary") before it.
-/// A single look that hangs is cut off at the deadline.
+/// `look` should fail with a description of the observed state while the condition does not hold. After `deadline`, the
+/// last such error is returned, prefixed with `what` (a clause such as "n2 is primary"). A check that hangs is canceled
+/// at the deadline.
 pub async fn wait_until<T, F, Fut>(what: &str, deadline: Duration, mut look: F) -> Result<T>
 where
     F: FnMut() -> Fut,

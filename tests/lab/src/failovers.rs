@@ -6,7 +6,7 @@ use std::path::Path;
 /// Commands and snapshots are JSON inside binary frames. The field and its value are part of the released format.
 const FAILOVER: &str = r#""cause":"failover""#;
 
-/// An excerpt of the first failover record in the state directory, which includes the reason.
+/// Returns an excerpt of the first failover record in the state directory, including its reason.
 pub(crate) fn first_in(state_dir: &Path) -> Option<String> {
     ["raft.snapshot", "raft.log"].into_iter().find_map(|name| {
         let bytes = fs::read(state_dir.join(name)).ok()?;

@@ -1,5 +1,5 @@
-//! What stands between clients and the servers of a cluster that is upgraded: PgBouncer before a HAProxy that knows those of either
-//! version.
+//! The proxies in front of a cluster during a major upgrade: PgBouncer, then an HAProxy that has the servers of both
+//! versions as backends.
 
 use std::net::SocketAddr;
 
@@ -11,9 +11,9 @@ use crate::host::Host;
 use crate::lab::Lab;
 use crate::pgbouncer::Pgbouncer;
 
-/// A host with a pooler that the agents know, and the proxy behind it.
+/// A PgBouncer that the agents control, and the HAProxy behind it.
 pub struct Front {
-    /// Where clients connect.
+    /// The pooler that clients connect to.
     pub pooler: Pgbouncer,
     _proxy: Haproxy,
 }
@@ -21,10 +21,7 @@ pub struct Front {
 impl Front {
     const PORT: u16 = 6432;
 
-    /// Tells the agents of the pooler that will run on `host`; to be done before they start.
-    ///
-    /// # Errors
-    /// None that a test could bring about.
+    /// Configures the agents with the pooler that will run on `host`. Call this before starting them.
     pub fn announce(cluster: &mut Cluster, host: &Host) -> Result<()> {
         for name in cluster.names() {
             let pooler = format!(
@@ -37,10 +34,7 @@ impl Front {
         Ok(())
     }
 
-    /// Starts both before a running cluster.
-    ///
-    /// # Errors
-    /// One of the two is not installed, or does not find the primary.
+    /// Starts both proxies in front of a running cluster.
     pub async fn start(lab: &Lab, cluster: &Cluster, host: Host) -> Result<Front> {
         let mut backends = Vec::new();
         for node in cluster.data_nodes() {

@@ -1,4 +1,4 @@
-//! HAProxy in front of a cluster, with the settings that we ship.
+//! Runs HAProxy in front of a cluster, with the shipped configuration.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -14,37 +14,33 @@ use crate::children::{self, Lifetime};
 use crate::condition::wait_until;
 use crate::lab::Lab;
 
-/// The file that users are given: what the lab runs is this, with other addresses.
+/// The configuration file that pgctl ships. The lab replaces only its addresses.
 const SHIPPED: &str = include_str!("../../../deploy/haproxy/haproxy.cfg");
 
-/// A running proxy. Dropping it ends it.
+/// A running HAProxy, which is stopped when dropped.
 #[derive(Debug)]
 pub struct Haproxy {
     process: Child,
     lifetime: Lifetime,
-    /// Leads to the primary.
+    /// The address that routes to the primary.
     pub read_write: SocketAddr,
-    /// Leads to the standbys.
+    /// The address that routes to the standbys.
     pub read_only: SocketAddr,
 }
 
 /// A server behind the proxy.
 #[derive(Clone, Debug)]
 pub struct Backend {
-    /// `n1`
+    /// The node name, such as `n1`.
     pub name: String,
-    /// Where PostgreSQL listens.
+    /// The PostgreSQL server's address.
     pub postgres: SocketAddr,
-    /// Where the agent's health endpoints are.
+    /// The address of the agent's health endpoints.
     pub http: SocketAddr,
 }
 
 impl Haproxy {
-    /// Starts the proxy and waits until it has asked every server for its role: before that it takes all of them for
-    /// primaries.
-    ///
-    /// # Errors
-    /// HAProxy is not installed, or refuses the configuration.
+    /// Starts HAProxy and waits until it has checked every server. Until then, it treats all of them as primaries.
     pub async fn start(lab: &Lab, backends: &[Backend]) -> Result<Haproxy> {
         let dir = lab.dir().join("haproxy");
         fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
@@ -59,7 +55,7 @@ impl Haproxy {
             read_only,
             &socket.to_string_lossy(),
         )?;
-        // The closed port that holds connections is one of the lab's own, too.
+        // The closed port that holds connections must be reserved by the lab too.
         let text = text.replace(
             "127.0.0.1:1 backup",
             &format!("127.0.0.1:{} backup", crate::ports::free_port()?),
@@ -95,7 +91,7 @@ impl Haproxy {
         Ok(proxy)
     }
 
-    /// Its process, for a note on how to stop it.
+    /// Returns the process ID, for the demo's stop script.
     pub fn pid(&self) -> u32 {
         self.process.id()
     }
@@ -104,14 +100,14 @@ impl Haproxy {
 impl Drop for Haproxy {
     fn drop(&mut self) {
         if self.lifetime == Lifetime::WithUs {
-            // It has no state worth a gentle end, and clients are meant to see a cut.
+            // HAProxy has no state to save, and clients should see an abrupt disconnect.
             let _ = self.process.kill();
             let _ = self.process.wait();
         }
     }
 }
 
-/// What the admin socket says of each server, in CSV.
+/// Returns the CSV output of `show stat` from the admin socket.
 async fn statistics(socket: &Path) -> Result<String> {
     let mut stream = UnixStream::connect(socket)
         .await
@@ -122,7 +118,7 @@ async fn statistics(socket: &Path) -> Result<String> {
     Ok(text)
 }
 
-/// An error unless every server of the backend `primary` has been checked.
+/// Fails unless every server of the `primary` backend has a settled check result.
 fn all_checked(csv: &str) -> Result<()> {
     let mut lines = csv.lines();
     let names: Vec<&str> = lines
@@ -151,7 +147,7 @@ fn all_checked(csv: &str) -> Result<()> {
             continue;
         }
         seen += 1;
-        // "UP 1/2" is on its way down.
+        // "UP 1/2" means that the server is about to be marked down.
         if !matches!(field(status), "DOWN" | "NOLB") && (field(status), field(check)) != ("UP", "L7OK") {
             bail!("{} is {} ({})", field(server), field(status), field(check));
         }
@@ -163,7 +159,7 @@ fn all_checked(csv: &str) -> Result<()> {
     }
 }
 
-/// Debian installs it where only root's path leads.
+/// Returns the HAProxy binary. Debian installs it in `/usr/sbin`, which is only on root's `PATH`.
 fn program() -> &'static str {
     if Path::new("/usr/sbin/haproxy").exists() {
         "/usr/sbin/haproxy"
@@ -172,7 +168,7 @@ fn program() -> &'static str {
     }
 }
 
-/// The shipped file with our addresses in place of its own.
+/// Returns the shipped configuration with the lab's addresses.
 fn adapted(
     shipped: &str,
     backends: &[Backend],

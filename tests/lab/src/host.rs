@@ -1,7 +1,7 @@
-//! A machine to switch on and off: PID, IPC and mount namespaces of its own, on request a network too.
+//! A simulated machine, with its own PID, IPC and mount namespaces and optionally its own network.
 //!
-//! Its first process ("init") is a shell that reaps orphans, as a real init does. Killing it makes the kernel kill
-//! every other process of the host at once: that is the power cut. The disk, a folder, stays.
+//! Its first process (init) is a shell that reaps orphans. Killing init makes the kernel kill all of the host's
+//! processes at once, which simulates a power failure. The host's disk is a directory, which survives.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -21,12 +21,12 @@ use crate::os_user::OsUser;
 use crate::processes::{self, ProcessInfo};
 use crate::program::{Program, lock};
 
-/// What init runs. A private `/dev/shm` takes the server's shared memory with it when the power goes; `wait` reaps
-/// adopted orphans while `sleep` keeps it from ever having nothing to wait for.
+/// The script that init runs. A private `/dev/shm` makes the server's shared memory disappear on power-off. `wait`
+/// reaps adopted orphans, and `sleep` keeps it from returning.
 const INIT: &str = "mount -t tmpfs -o mode=1777 tmpfs /dev/shm && echo up && exec >/dev/null && sleep infinity & \
                     wait";
 
-/// A machine of the lab.
+/// A simulated machine in the lab.
 #[derive(Debug)]
 pub struct Host {
     name: String,
@@ -38,15 +38,15 @@ pub struct Host {
 
 #[derive(Debug)]
 struct Running {
-    /// `unshare`, which waits outside for init; init dies with it.
+    /// The `unshare` process, which is init's parent outside the namespaces. Init dies with it.
     unshare: Child,
     init: i32,
-    /// The outside parent of each program that was started here.
+    /// The `nsenter` process of each program started on this host.
     parents: Mutex<Vec<Arc<Mutex<Child>>>>,
 }
 
 impl Host {
-    /// A host that is still switched off, with `dir` as its disk. With `link` it has a network of its own.
+    /// Creates a powered-off host with `dir` as its disk. With `link`, it has its own network namespace.
     pub(crate) fn new(
         name: &str,
         dir: &Path,
@@ -62,20 +62,20 @@ impl Host {
         }
     }
 
-    /// Its name: `n1`.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its disk.
+    /// Returns the directory that serves as the host's disk.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Switches the host on; nothing runs on it yet. Does nothing if it is on.
+    /// Powers the host on, without starting any program. Does nothing if it is already on.
     ///
     /// # Errors
-    /// Namespaces cannot be made here (a container without privileges, a kernel that forbids them to users).
+    ///
+    /// Fails if namespaces cannot be created, for example in an unprivileged container.
     pub async fn power_on(&mut self) -> Result<()> {
         if self.is_on() {
             return Ok(());
@@ -97,7 +97,7 @@ impl Host {
         }
         command
             .args(["sh", "-c", INIT])
-            // To be seen in the process table: whose host is this?
+            // This extra argument identifies the host in the process table.
             .arg(&self.dir)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -135,18 +135,14 @@ impl Host {
         Ok(())
     }
 
-    /// Whether the host is switched on.
     pub fn is_on(&self) -> bool {
         self.running
             .as_ref()
             .is_some_and(|running| ProcessInfo::read(running.init).is_some_and(|p| p.alive()))
     }
 
-    /// Cuts the power: every process of the host is gone when this returns. The moment returned is the one just
-    /// before the cut. Does nothing but tell the time if the host is off.
-    ///
-    /// # Errors
-    /// The host's init cannot be killed (it is not ours any more: a bug of the lab).
+    /// Cuts the power, and returns the time just before the cut. All of the host's processes are gone on return. Does
+    /// nothing if the host is already off.
     pub fn power_off(&mut self) -> Result<Mono> {
         let Some(mut running) = self.running.take() else {
             return Ok(Mono::now());
@@ -157,7 +153,7 @@ impl Host {
         }
         for parent in lock(&running.parents).drain(..) {
             let mut parent = lock(&parent);
-            // A parent stops itself along with a frozen child; it must run to reap it, and be reaped itself.
+            // `nsenter` stops itself when its child is stopped. It must run again to reap the child and exit.
             if let Ok(None) = parent.try_wait() {
                 processes::signal(parent.id() as i32, Signal::SIGCONT)?;
                 parent
@@ -165,7 +161,7 @@ impl Host {
                     .with_context(|| format!("cannot wait for programs of host {}", self.name))?;
             }
         }
-        // Init can be reaped only after the kernel has ended everything else in its namespace.
+        // Init can be reaped only after the kernel has killed all other processes in its namespace.
         running
             .unshare
             .wait()
@@ -173,15 +169,12 @@ impl Host {
         Ok(at)
     }
 
-    /// The process whose end cuts the power; for a note on how to end a host that outlives us.
+    /// Returns the PID to kill in order to power off a host that outlives this process.
     pub fn power_button(&self) -> Option<u32> {
         self.running.as_ref().map(|running| running.unshare.id())
     }
 
-    /// Starts a program on the host, as `user`, with its output appended to `log`.
-    ///
-    /// # Errors
-    /// The host is off, or the log cannot be written.
+    /// Starts a program on the host as `user`, and appends its output to `log`.
     pub fn run(&self, user: &OsUser, log: &Path, program: &Path, args: &[&str]) -> Result<Program> {
         let output = File::options().create(true).append(true).open(log);
         let output = output.with_context(|| format!("cannot write {}", log.display()))?;
@@ -205,10 +198,11 @@ impl Host {
         Ok(Program::new(program.display().to_string(), nsenter))
     }
 
-    /// Runs a program on the host to its end and returns its standard output.
+    /// Runs a program on the host and returns its standard output.
     ///
     /// # Errors
-    /// The host is off, or the program fails; the error holds what it printed.
+    ///
+    /// Fails if the host is off, or with the program's standard error if it fails.
     pub fn output(&self, user: &OsUser, program: &Path, args: &[&str]) -> Result<String> {
         let mut command = self.enter(user, Lifetime::WithUs)?;
         command
@@ -250,7 +244,7 @@ impl Host {
             let (uid, gid) = (user.uid.to_string(), user.gid.to_string());
             command.args(["setpriv", "--reuid", &uid, "--regid", &gid, "--init-groups"]);
             if self.link.is_some() {
-                // Its network is its own, so it may make rules there, as an agent under systemd may.
+                // The host has its own network, so allow it to change packet filters, like an agent under systemd.
                 command.args(["--inh-caps", "+net_admin", "--ambient-caps", "+net_admin"]);
             }
             command.arg("--");
@@ -258,7 +252,7 @@ impl Host {
         Ok(command)
     }
 
-    /// Every process of the host, init included; empty if it is off.
+    /// Returns all of the host's processes, including init. Empty if the host is off.
     pub fn processes(&self) -> Vec<ProcessInfo> {
         self.running
             .as_ref()
@@ -266,7 +260,7 @@ impl Host {
             .unwrap_or_default()
     }
 
-    /// The outer process id of what the host itself calls `inner_pid`.
+    /// Translates a PID in the host's namespace to the PID in this process's namespace.
     pub fn outer_pid(&self, inner_pid: i32) -> Option<i32> {
         self.processes()
             .into_iter()
@@ -274,7 +268,7 @@ impl Host {
             .map(|process| process.pid)
     }
 
-    /// The running server of a data directory on this host, by its `postmaster.pid`: its outer process id.
+    /// Returns the outer PID of the data directory's running postmaster, based on `postmaster.pid`.
     pub fn postmaster_pid(&self, data_dir: &Path) -> Option<i32> {
         let file = fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
         let inner: i32 = file.lines().next()?.trim().parse().ok()?;
@@ -282,24 +276,18 @@ impl Host {
             .processes()
             .into_iter()
             .find(|process| process.inner_pid == inner)?;
-        // A stale file may name a process that is something else by now.
+        // A stale file may contain a PID that has been reused.
         (process.alive() && process.name.starts_with("postgres")).then_some(process.pid)
     }
 
-    /// Stops every process of the host but init, as a hypervisor's pause would (the clock runs on).
-    ///
-    /// # Errors
-    /// The host is off.
+    /// Stops all of the host's processes except init, like a hypervisor pause. The clock keeps running.
     pub fn freeze(&self) -> Result<Mono> {
         let at = Mono::now();
         self.signal_all(Signal::SIGSTOP)?;
         Ok(at)
     }
 
-    /// Lets every process of the host go on.
-    ///
-    /// # Errors
-    /// The host is off.
+    /// Resumes all of the host's processes.
     pub fn thaw(&self) -> Result<()> {
         self.signal_all(Signal::SIGCONT)
     }
@@ -310,24 +298,25 @@ impl Host {
         };
         for process in self.processes() {
             if process.pid != running.init && process.alive() {
-                // It may end by itself between the listing and the signal.
+                // The process may have exited since it was listed.
                 let _ = processes::signal(process.pid, signal);
             }
         }
         Ok(())
     }
 
-    /// The address at which this host listens: its own, or loopback.
+    /// Returns the host's own address, or loopback if it has no network namespace.
     pub fn ip(&self) -> Ipv4Addr {
         self.link
             .as_ref()
             .map_or(Ipv4Addr::LOCALHOST, |(_, port)| port.address)
     }
 
-    /// This host as an end of a cut.
+    /// Returns this host as the endpoint of a network fault.
     ///
     /// # Errors
-    /// It has no network of its own.
+    ///
+    /// Fails if the host has no network namespace.
     pub fn end(&self) -> Result<End> {
         match &self.link {
             Some((_, port)) => Ok(End::Host(port.clone())),

@@ -1,4 +1,4 @@
-//! The smallest HTTP client that can read a health endpoint: one request, one connection.
+//! A minimal HTTP client for health endpoints, with one request per connection.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,37 +9,31 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// An answer.
+/// An HTTP response.
 #[derive(Clone, Debug)]
 pub struct Response {
-    /// 200, 503 ...
     pub status: u16,
-    /// Without chunk marks.
+    /// The body, with any chunked encoding removed.
     pub body: String,
 }
 
 impl Response {
-    /// The body read as JSON.
-    ///
-    /// # Errors
-    /// It is not JSON, or not of this shape.
+    /// Parses the body as JSON.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
         serde_json::from_str(&self.body).with_context(|| format!("unexpected body: {}", self.body))
     }
 }
 
-/// Asks for `path` with GET.
+/// Sends a GET request for `path`.
 ///
 /// # Errors
-/// No answer within `deadline`, or no HTTP answer.
+///
+/// Fails if no valid HTTP response arrives within `deadline`.
 pub async fn get(address: SocketAddr, path: &str, deadline: Duration) -> Result<Response> {
     request("GET", address, path, deadline).await
 }
 
-/// Asks for `path` with any method that has no body.
-///
-/// # Errors
-/// As for [`get`].
+/// Like [`get`], with any method that has no request body.
 pub async fn request(method: &str, address: SocketAddr, path: &str, deadline: Duration) -> Result<Response> {
     timeout(deadline, exchange(method, address, path))
         .await

@@ -1,15 +1,15 @@
-//! Being told to stop.
+//! Handles Ctrl-C and `SIGTERM`.
 
 use anyhow::{Error, anyhow};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Comes back when this process is told to end, by Ctrl-C or SIGTERM, with an error that says so. To be awaited beside
-/// the work, which is then dropped, and cleans up after itself as it does after a failure.
+/// Returns an error when this process receives Ctrl-C or `SIGTERM`. Race it against the main future, which is then
+/// dropped and cleans up as after a failure.
 pub async fn interrupted() -> Error {
     let term = async {
         match signal(SignalKind::terminate()) {
             Ok(mut signal) => signal.recv().await,
-            // Without the handler SIGTERM simply ends the process, and the kernel ends its children.
+            // Without the handler, `SIGTERM` terminates the process and the kernel kills its children.
             Err(_) => std::future::pending().await,
         }
     };

@@ -1,4 +1,4 @@
-//! The lab itself: a folder, a network if wanted, and what both need to vanish afterwards.
+//! The lab: a temporary directory, an optional virtual network, and their cleanup.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -17,7 +17,7 @@ use crate::leaks::leaks;
 use crate::network::Network;
 use crate::os_user::OsUser;
 
-/// A place for one or more clusters. Clones are the same lab; the last one to go, hosts included, cleans up.
+/// The environment for one or more clusters. Clones share it. Dropping the last clone cleans up.
 #[derive(Clone, Debug)]
 pub struct Lab {
     inner: Arc<Inner>,
@@ -25,7 +25,7 @@ pub struct Lab {
 
 #[derive(Debug)]
 struct Inner {
-    // Dropped in this order: the network's processes before the folder.
+    // Field order matters: the network's processes must stop before the directory is removed.
     network: Option<Arc<Network>>,
     dir: TempDir,
     run: String,
@@ -34,12 +34,12 @@ struct Inner {
     hosts: AtomicU8,
 }
 
-/// Where agents make control groups for their servers: version 2 alone, or beside version 1.
+/// The directories in which agents create their servers' control groups, for cgroup v2 and for the hybrid hierarchy.
 pub const CONTROL_GROUPS: [&str; 2] = ["/sys/fs/cgroup/pgctl", "/sys/fs/cgroup/unified/pgctl"];
 
 impl Drop for Inner {
-    /// A machine that loses its power loses its control groups too; ours share this machine's, so the empty ones that
-    /// carry this run's letters in their names are removed.
+    /// Removes this run's empty control groups. A real machine would lose them on power-off, but the lab's hosts share
+    /// this machine's hierarchy.
     fn drop(&mut self) {
         if self.lifetime == Lifetime::Own {
             return;
@@ -47,14 +47,14 @@ impl Drop for Inner {
         for groups in CONTROL_GROUPS {
             for group in fs::read_dir(groups).into_iter().flatten().flatten() {
                 if group.file_name().to_string_lossy().contains(&self.run) {
-                    // One that is not empty is somebody's, and stays.
+                    // A group that is not empty is still in use, so ignore the error.
                     let _ = fs::remove_dir(group.path());
                 }
             }
         }
         let leaks = leaks(self.dir.path());
         unmount_below(self.dir.path());
-        // One that fails has something else to say.
+        // Do not mask the failure of a test that is already panicking.
         assert!(
             leaks.is_empty() || std::thread::panicking(),
             "secrets of the cluster stand in {leaks:?}"
@@ -62,40 +62,40 @@ impl Drop for Inner {
     }
 }
 
-/// A folder on which something is mounted cannot be removed: what a test mounted among its own mounts goes first.
+/// Unmounts everything below `dir`, which could not be removed otherwise.
 fn unmount_below(dir: &Path) {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let places = mounts.lines().filter_map(|line| line.split(' ').nth(1));
     let below: Vec<&str> = places.filter(|place| Path::new(place).starts_with(dir)).collect();
     for place in below.into_iter().rev() {
-        // Where it fails the folder stays, and says so by being there.
+        // If this fails, the directory is left behind.
         let _ = Command::new("umount").args(["--lazy", place]).status();
     }
 }
 
 impl Lab {
-    /// A lab whose hosts share this machine's loopback: each listens on ports of its own at 127.0.0.1.
+    /// Creates a lab whose hosts share this machine's loopback interface and use distinct ports.
     ///
-    /// Its folder is made below `PGCTL_LAB_DIR`, by default the system's folder for temporary files.
+    /// Its directory is created under `PGCTL_LAB_DIR`, or by default under the system's temporary directory.
     ///
     /// # Errors
-    /// The folder cannot be made, or no account is fit for servers.
+    ///
+    /// Fails if the directory cannot be created, or if no OS account is suitable for the servers.
     pub fn new() -> Result<Lab> {
         Lab::build(Lifetime::WithUs, false)
     }
 
-    /// A lab whose hosts have networks of their own, with cables to cut: each its own address, the usual ports.
+    /// Creates a lab in which each host has its own network namespace and address, and uses the standard ports. This
+    /// enables network faults.
     ///
     /// # Errors
-    /// As for [`Lab::new`]; also without root, or where the kernel has no bridges.
+    ///
+    /// Fails like [`Lab::new`], and also without root or kernel support for bridges.
     pub fn with_hosts() -> Result<Lab> {
         Lab::build(Lifetime::WithUs, true)
     }
 
-    /// A lab on loopback that stays, with all that runs in it, when this process ends or the lab is dropped.
-    ///
-    /// # Errors
-    /// As for [`Lab::new`].
+    /// Creates a loopback lab whose files and processes outlive both this value and this process.
     pub fn that_stays() -> Result<Lab> {
         Lab::build(Lifetime::Own, false)
     }
@@ -108,7 +108,7 @@ impl Lab {
             .tempdir_in(&below)
             .with_context(|| format!("cannot make a folder in {}", below.display()))?;
         dir.disable_cleanup(lifetime == Lifetime::Own);
-        // A server runs under another account and must be able to pass through.
+        // The servers run under another account, which must be able to traverse the directory.
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))
             .with_context(|| format!("cannot open {} to the servers' account", dir.path().display()))?;
         let run = dir
@@ -139,41 +139,41 @@ impl Lab {
         })
     }
 
-    /// The lab's folder.
     pub fn dir(&self) -> &Path {
         self.inner.dir.path()
     }
 
-    /// A few letters that no other run has: for names that are global on the machine.
+    /// Returns a short ID that is unique to this lab, for names that are global on the machine.
     pub fn run(&self) -> &str {
         &self.inner.run
     }
 
-    /// The account that servers run under.
+    /// Returns the OS account that runs the servers.
     pub fn servers_run_as(&self) -> &OsUser {
         &self.inner.servers_run_as
     }
 
-    /// Whether what runs in the lab dies with this process.
+    /// Returns whether the lab's processes die with this process.
     pub fn lifetime(&self) -> Lifetime {
         self.inner.lifetime
     }
 
-    /// Whether hosts have addresses of their own.
+    /// Returns whether each host has its own address.
     pub fn has_network(&self) -> bool {
         self.inner.network.is_some()
     }
 
-    /// The switch, for cuts between hosts that are in no [`crate::Cluster`].
+    /// Returns the virtual switch, for network faults between hosts outside a [`crate::Cluster`].
     ///
     /// # Errors
-    /// The lab has none: it was made with [`Lab::new`].
+    ///
+    /// Fails if the lab was created with [`Lab::new`].
     pub fn network(&self) -> Result<&Network> {
         let network = self.inner.network.as_deref();
         network.context("this lab has no network to cut; make it with Lab::with_hosts()")
     }
 
-    /// Our own address on the network, where hosts can send to; loopback if there is none.
+    /// Returns this process's address as seen from the hosts, or loopback if there is no network.
     pub fn our_address(&self) -> Ipv4Addr {
         self.inner
             .network
@@ -181,10 +181,7 @@ impl Lab {
             .map_or(Ipv4Addr::LOCALHOST, |network| network.our_address())
     }
 
-    /// A new host, still off, with a folder `name` as its disk that belongs to the servers' account.
-    ///
-    /// # Errors
-    /// The folder cannot be made.
+    /// Creates a powered-off host. Its disk is the directory `name`, owned by the servers' account.
     pub fn host(&self, name: &str) -> Result<Host> {
         let dir = self.dir().join(name);
         self.inner.servers_run_as.make_dir(&dir)?;
@@ -195,10 +192,7 @@ impl Lab {
         Ok(Host::new(name, &dir, self.lifetime(), link))
     }
 
-    /// A port for a service of `host`: `usual` if the host has an address of its own, else a free one on loopback.
-    ///
-    /// # Errors
-    /// No port is free.
+    /// Returns `usual` if hosts have their own addresses, and otherwise a free loopback port.
     pub fn port_for(&self, usual: u16) -> Result<u16> {
         if self.has_network() {
             Ok(usual)

@@ -1,18 +1,18 @@
-//! No secret of a cluster may show in what its programs print: each lab looks for that when it ends.
+//! Checks that no cluster secret appears in a log. Every lab runs this check when it is dropped.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Deeper than any log lies, and not as deep as a database.
+/// Deep enough to reach every log, but not the database files.
 const DEPTH: usize = 5;
-/// Shorter ones are found everywhere.
+/// Shorter strings would match by coincidence.
 const SHORTEST: usize = 12;
-/// The agents' log of what the cluster has agreed on, secrets included; it is for them alone.
+/// The Raft log legitimately contains secrets, and only the agents read it.
 const RAFT: &str = "raft.log";
 
-/// The logs below `folder` in which a secret stands that a file there holds.
+/// Returns the logs below `folder` that contain a secret from a key or password file in that tree.
 pub(crate) fn leaks(folder: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     list(folder, DEPTH, &mut files);
@@ -23,7 +23,7 @@ pub(crate) fn leaks(folder: &Path) -> Vec<PathBuf> {
         .filter(|file| named(file, "key"))
         .filter_map(|file| read(file).ok());
     let keys = keys.flat_map(|text| text.lines().map(str::to_owned).collect::<Vec<_>>());
-    // As libpq reads it: the last word of each line.
+    // In libpq's password file format, the password is the last field of each line.
     let passwords = files
         .iter()
         .filter(|file| named(file, "pass"))

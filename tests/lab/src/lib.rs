@@ -1,11 +1,11 @@
-//! Real clusters on one machine, for the demo, the tests and the benchmarks.
+//! Runs real clusters on one machine, for the demo, the tests and the benchmarks.
 //!
 //! ```no_run
 //! # async fn example() -> anyhow::Result<()> {
 //! use std::time::Duration;
 //! use lab::{Cluster, Lab, Target, Writer, WriterOptions, verify};
 //!
-//! let lab = Lab::with_hosts()?; // networks to cut; Lab::new() shares loopback
+//! let lab = Lab::with_hosts()?; // separate networks; Lab::new() shares loopback
 //! let mut cluster = Cluster::builder(&lab, "demo").data_nodes(3).timing("lan-fast").build()?;
 //! cluster.start().await?;
 //! let first = cluster.wait_all_in_sync(Duration::from_secs(60)).await?;
@@ -14,36 +14,36 @@
 //! let writer = Writer::start(Target::Hosts(cluster.pg_addresses()), WriterOptions::default());
 //! writer.wait_for_acks(100, Duration::from_secs(30)).await?;
 //!
-//! let cut = cluster.node_mut(&first).power_off()?; // agent, server, shared memory: all gone at once
+//! let cut = cluster.node_mut(&first).power_off()?; // kills the agent and the server
 //! let back = writer.wait_for_ack_after(cut, Duration::from_secs(30)).await?;
-//! cluster.node_mut(&first).start().await?; // and again from its disk
+//! cluster.node_mut(&first).start().await?; // restarts from the same disk
 //! let second = cluster.wait_all_in_sync(Duration::from_secs(60)).await?;
-//! cluster.isolate(&second)?; // also: cut, cut_one_way, mute, deafen, isolate_from_peers; heal
+//! cluster.isolate(&second)?; // see also: cut, cut_one_way, mute, deafen, isolate_from_peers
 //! cluster.heal()?;
 //!
 //! let history = writer.stop().await;
-//! println!("{:?} without a write, back at {}", history.longest_gap(cut).length(), back.server);
+//! println!("{:?} without a write, resumed on {}", history.longest_gap(cut).length(), back.server);
 //! let primary = cluster.wait_for_primary(Duration::from_secs(60)).await?;
 //! let verdict = verify(cluster.node(&primary).pg_address()?, &history).await?;
 //! assert!(verdict.is_clean() && history.two_writers().is_none(), "{verdict:?}");
 //! # Ok(()) }
 //! ```
 //!
-//! What is where:
+//! Overview:
 //!
-//! | to | see |
-//! |---|---|
-//! | make a place, clean up after it | [`Lab`]: a folder, ports or a switch; all of it goes when the last clone goes, or with the process, however that ends |
-//! | run nodes | [`Cluster`], [`Node`]: start, power off, signals to the agent or the server, health endpoints, `pgctl` |
-//! | run anything else on a machine of its own | [`Host`]: power on and off, freeze and thaw, run programs |
-//! | break the network | methods of [`Cluster`]; needs [`Lab::with_hosts`] and root |
-//! | write, and know what was acknowledged | [`Writer`], [`History`], [`verify()`] |
-//! | go through a proxy | [`Haproxy`], which runs the file that we ship; [`Pgbouncer`] before it; [`Front`]: both, before both versions of an upgrade |
-//! | wait | [`wait_until`]: for a condition, with a deadline, and it tells what it saw last |
+//! * [`Lab`] owns a temporary directory and either loopback ports or a virtual switch. It cleans up when its last clone
+//!   is dropped, and its processes die with this process.
+//! * [`Cluster`] and [`Node`] start and power off nodes, send signals, query health endpoints and run `pgctl`. Network
+//!   faults need [`Lab::with_hosts`] and root.
+//! * [`Host`] is a simulated machine that can run any program, lose power and be frozen.
+//! * [`Writer`], [`History`] and [`verify()`] write rows and check that the acknowledged ones survive.
+//! * [`Haproxy`] runs the shipped HAProxy configuration, and [`Pgbouncer`] runs a pooler. [`Front`] combines both for a
+//!   major upgrade.
+//! * [`wait_until`] polls a condition until a deadline, and reports the last failure.
 //!
-//! Nodes' agents come from `PGCTL_BIN_DIR` or the target folder of the running program; servers from
-//! `PGCTL_TEST_PG_BINDIRS` or `/usr/lib/postgresql`. Everything lives below `PGCTL_LAB_DIR` or the system's folder for
-//! temporary files.
+//! The pgctl binaries come from `PGCTL_BIN_DIR` or the running program's target directory. The PostgreSQL binaries come
+//! from `PGCTL_TEST_PG_BINDIRS` or `/usr/lib/postgresql`. All files are created under `PGCTL_LAB_DIR` or the system's
+//! temporary directory.
 
 pub mod binaries;
 pub mod children;
@@ -90,5 +90,5 @@ pub use program::Program;
 pub use test_support::{forbid_retry, reject_forbidden_retry, require, skip};
 pub use workload::{Ack, Gap, History, Target, Verdict, Writer, WriterOptions, verify};
 
-/// How long anything may take that takes a moment on an idle machine: far longer, for machines that are not idle.
+/// The default timeout for operations that are quick on an idle machine. It is generous to tolerate busy machines.
 pub const DEADLINE: Duration = Duration::from_secs(60);

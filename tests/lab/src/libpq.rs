@@ -167,7 +167,7 @@ impl Handle {
         }
     }
 
-    /// A duplicate of the socket, or the reason why the connection failed.
+    /// Returns a duplicate of the socket, or the reason why the connection failed.
     fn socket(&self) -> Result<TcpStream> {
         // SAFETY: `conn` is valid until `drop`, and its socket is open while the status is OK.
         unsafe {

@@ -1,7 +1,7 @@
-//! A switch with a port for each host, and cables to cut.
+//! A virtual switch with a port for each host, which can drop and shape traffic.
 //!
-//! The switch is a network namespace with a bridge in it. All of it (cables included) belongs to namespaces that die
-//! with their processes, so that even a killed run leaves no interface behind.
+//! The switch is a bridge in its own network namespace. The bridge and all veth pairs belong to namespaces that
+//! disappear with their processes, so even a killed run leaves no interface behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -15,29 +15,28 @@ use nix::unistd::Uid;
 
 use crate::children::{self, Lifetime};
 
-/// The port of the switch to which this process, with its clients, is connected.
+/// The name of the switch port for this process and its clients.
 const CLIENTS: &str = "clients";
 
 const SWITCH: &str = "ip link set lo up && ip link add br0 type bridge && ip link set br0 up && echo up && \
                       exec >/dev/null && exec sleep infinity";
 
-/// Where one host is plugged in.
+/// A host's connection to the switch.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct PortOfHost {
-    /// The switch's interface for it: `h1`.
+    /// The switch-side interface, such as `h1`.
     pub(crate) interface: String,
     /// The host's address.
     pub address: Ipv4Addr,
 }
 
-/// An end of a connection, for cuts.
+/// The source or destination of the traffic that a fault affects.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum End {
-    /// A host.
     Host(PortOfHost),
-    /// Everybody outside the hosts: clients, and the test itself.
+    /// Everything outside the hosts: the clients and the test itself.
     Clients,
-    /// Anything at all.
+    /// Any source or destination.
     Any,
 }
 
@@ -51,40 +50,41 @@ impl End {
     }
 }
 
-/// What becomes of that which the switch sends to a host.
+/// Traffic shaping for the packets that the switch sends to a host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Shape {
-    /// No more than so many thousand bits in a second; what has to wait for longer than 400 ms is dropped.
+    /// Limits the rate to `kbit` kilobits per second. Packets that would wait longer than 400 ms are dropped.
     Rate { kbit: u32 },
-    /// No more than so many bytes of datagrams (UDP) in a second; the others wait, however long. Streams are not touched.
+    /// Limits UDP to `bytes` per second and queues the excess without a time limit. TCP is unaffected.
     Datagrams { bytes: u32 },
-    /// Each packet arrives so much later.
+    /// Delays each packet.
     Delay { ms: u32 },
 }
 
-/// The part of packets, in percent, that a cut drops: all of them.
+/// The drop percentage of a complete cut.
 const ALL: u8 = 100;
 
-/// The switch.
+/// The virtual switch.
 #[derive(Debug)]
 pub struct Network {
     holder: Mutex<Child>,
     holder_pid: i32,
-    /// The third octet and the one before it; hosts are `.1` up, this process is `.254`.
+    /// The first three octets of the subnet. Hosts start at `.1`, and this process is `.254`.
     subnet: [u8; 3],
     uplink: String,
     outlives_us: bool,
-    /// What is dropped between whom, in percent.
+    /// The drop percentage for each source and destination.
     cuts: Mutex<BTreeMap<(End, End), u8>>,
-    /// Interfaces to hosts with a [`Shape`].
+    /// The interfaces that currently have a [`Shape`].
     shaped: Mutex<BTreeSet<String>>,
 }
 
 impl Network {
-    /// Sets up the switch and connects this process to it.
+    /// Creates the switch and connects this process to it.
     ///
     /// # Errors
-    /// Not root, or iproute2 is missing, or the kernel has no bridges.
+    ///
+    /// Fails without root, iproute2 or kernel support for bridges.
     pub(crate) fn new(lifetime: Lifetime) -> Result<Network> {
         if !Uid::effective().is_root() {
             bail!("hosts with networks of their own need root; run as root, or use Lab::new() (loopback)");
@@ -123,7 +123,7 @@ impl Network {
         Ok(network)
     }
 
-    /// The port for the `index`-th host, from 1 to 200.
+    /// Returns the port for host number `index`, from 1 to 200.
     pub(crate) fn port(&self, index: u8) -> PortOfHost {
         let [a, b, c] = self.subnet;
         PortOfHost {
@@ -132,27 +132,27 @@ impl Network {
         }
     }
 
-    /// The name of our own interface to the switch.
+    /// Returns the name of this process's interface to the switch.
     pub fn uplink(&self) -> &str {
         &self.uplink
     }
 
-    /// The address of this process, for its hosts.
+    /// Returns this process's address as seen from the hosts.
     pub fn our_address(&self) -> Ipv4Addr {
         let [a, b, c] = self.subnet;
         Ipv4Addr::new(a, b, c, 254)
     }
 
-    /// Lays the cable between the switch and a host that was just switched on.
+    /// Connects a newly powered-on host to the switch with a veth pair.
     pub(crate) fn plug_in(&self, port: &PortOfHost, init: i32) -> Result<()> {
         let PortOfHost { interface, address } = port;
-        // After a power cut the kernel takes its time to drop the old cable.
+        // After a power cut, the kernel removes the old veth pair only with a delay.
         self.in_switch(&format!(
             "ip link del {interface} 2>/dev/null; ip link add {interface} type veth peer name eth0 netns {init} && \
              ip link set {interface} master br0 up"
         ))?;
-        // A machine keeps its hardware address when it is switched off and on. With a new one nobody who knew the old one
-        // reaches it before that is forgotten, which takes half a minute and more.
+        // Keep the MAC address stable across power cycles. Otherwise stale ARP entries would make the host unreachable
+        // for 30 s or more.
         let [a, b, c, d] = address.octets();
         in_network_of(
             init,
@@ -164,30 +164,25 @@ impl Network {
         )
     }
 
-    /// Drops everything that `from` sends to `to`, until healed.
-    ///
-    /// # Errors
-    /// nftables is missing (scripts/install-deps).
+    /// Drops all packets from `from` to `to` until the network is healed. Requires nftables.
     pub fn cut_one_way(&self, from: End, to: End) -> Result<()> {
         let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
         cuts.insert((from, to), ALL);
         self.install(&cuts)
     }
 
-    /// Drops `percent` of a hundred packets that `from` sends to `to`, chosen at random, until healed.
-    ///
-    /// # Errors
-    /// nftables is missing (scripts/install-deps).
+    /// Randomly drops `percent` percent of the packets from `from` to `to` until the network is healed.
     pub fn lose(&self, from: End, to: End, percent: u8) -> Result<()> {
         let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
         cuts.insert((from, to), percent.min(ALL));
         self.install(&cuts)
     }
 
-    /// Shapes what is sent to a host, until healed.
+    /// Shapes the traffic to a host until the network is healed.
     ///
     /// # Errors
-    /// The kernel has no such queueing discipline (see [`Network::can_delay`]), or `host` is not a host.
+    ///
+    /// Fails if the kernel lacks the queueing discipline (see [`Network::can_delay`]), or if `host` is not a host.
     pub fn shape(&self, host: &End, shape: Shape) -> Result<()> {
         let End::Host(PortOfHost { interface, .. }) = host else {
             bail!("only what is sent to a host can be shaped, not {host:?}")
@@ -210,16 +205,13 @@ impl Network {
         Ok(())
     }
 
-    /// Whether this kernel can delay packets (netem).
+    /// Returns whether the kernel can delay packets (netem).
     pub fn can_delay(&self) -> bool {
         self.in_switch("tc qdisc add dev lo root netem delay 1ms && tc qdisc del dev lo root")
             .is_ok()
     }
 
-    /// Drops everything between `a` and `b`, both ways, until healed.
-    ///
-    /// # Errors
-    /// nftables is missing (scripts/install-deps).
+    /// Drops all packets between `a` and `b`, in both directions, until the network is healed.
     pub fn cut(&self, a: End, b: End) -> Result<()> {
         let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
         cuts.insert((a.clone(), b.clone()), ALL);
@@ -227,14 +219,11 @@ impl Network {
         self.install(&cuts)
     }
 
-    /// Undoes every cut, loss and shape.
-    ///
-    /// # Errors
-    /// nftables is missing (scripts/install-deps).
+    /// Removes all cuts, packet loss and traffic shaping.
     pub fn heal(&self) -> Result<()> {
         let mut shaped = self.shaped.lock().unwrap_or_else(PoisonError::into_inner);
         for interface in std::mem::take(&mut *shaped) {
-            // One whose host was switched off meanwhile has a new cable, without a shape.
+            // If the host was power-cycled meanwhile, its new interface has no queueing discipline to delete.
             self.in_switch(&format!("tc qdisc del dev {interface} root 2>/dev/null || true"))?;
         }
         let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
@@ -242,7 +231,7 @@ impl Network {
         self.install(&cuts)
     }
 
-    /// One transaction replaces the whole rule set: no packet slips through between two rules.
+    /// Replaces the whole rule set in one transaction, so that no packet slips through during the update.
     fn install(&self, cuts: &BTreeMap<(End, End), u8>) -> Result<()> {
         let mut rules = String::from(
             "table bridge cuts {}\ndelete table bridge cuts\ntable bridge cuts { chain forward { \
@@ -274,7 +263,7 @@ impl Drop for Network {
         if self.outlives_us {
             return;
         }
-        // Our own end of the cable first: the kernel would take it down by itself, but only some time after.
+        // Delete the uplink explicitly, because the kernel would remove it only after a delay.
         let _ = Command::new("ip")
             .args(["link", "del", &self.uplink])
             .stderr(Stdio::null())
@@ -285,8 +274,8 @@ impl Drop for Network {
     }
 }
 
-/// Lays a cable from this process's network to the switch, in a subnet that nobody here uses yet. 198.18.0.0/15 is
-/// set aside for test networks (RFC 2544), so it is no one's real network.
+/// Connects this process to the switch, using a subnet that is not in use on this machine. RFC 2544 reserves
+/// 198.18.0.0/15 for tests, so it cannot clash with a real network.
 fn connect_us(switch: i32) -> Result<([u8; 3], String)> {
     let mut last = String::new();
     for attempt in 0..64_u32 {
@@ -300,7 +289,7 @@ fn connect_us(switch: i32) -> Result<([u8; 3], String)> {
         if taken.is_ok_and(|taken| !taken.stdout.is_empty()) {
             continue;
         }
-        // The interface's name doubles as the lock on the number: a second run with the same one fails here.
+        // The interface name acts as a lock on the subnet: a concurrent run with the same number fails here.
         let script = format!(
             "ip link add {uplink} type veth peer name {CLIENTS} netns {switch} && \
              ip addr add {a}.{b}.{c}.254/24 dev {uplink} && ip link set {uplink} up"
@@ -317,7 +306,7 @@ fn connect_us(switch: i32) -> Result<([u8; 3], String)> {
     bail!("cannot connect to the switch: {last}")
 }
 
-/// Runs a shell script in the network namespace of a process (and only that one of its namespaces).
+/// Runs a shell script in the network namespace of process `pid`, without entering its other namespaces.
 fn in_network_of(pid: i32, script: &str, input: Option<&str>) -> Result<()> {
     let mut command = Command::new("nsenter");
     command

@@ -1,4 +1,4 @@
-//! One node of a cluster: a host, the agent on it, and the agent's server.
+//! One node of a test cluster: a host with an agent and its server.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -18,23 +18,23 @@ use crate::os_user::OsUser;
 use crate::program::Program;
 use crate::{binaries, processes, sql};
 
-/// How long a health endpoint may take before a look counts as failed.
+/// The timeout for a health endpoint request.
 const HTTP_DEADLINE: Duration = Duration::from_secs(2);
 
-/// How long an agent that was killed may take to be gone.
+/// How long a killed agent may take to exit.
 const ENDS_WITHIN: Duration = Duration::from_secs(10);
 
-/// A node. Dropping it cuts its power.
+/// A test node. Dropping it powers it off.
 #[derive(Debug)]
 pub struct Node {
     host: Host,
-    /// Written to `node.toml` at each start, so that a test may change it in between.
+    /// Written to `node.toml` at each start, so a test can change it between starts.
     pub config: NodeConfig,
-    /// A file that is copied to `node.toml` at each start in place of that.
+    /// If set, this file is copied to `node.toml` at each start instead of `config`.
     pub config_file: Option<PathBuf>,
-    /// Variables of the agent's environment, taken at each start.
+    /// Environment variables for the agent, applied at each start.
     pub agent_env: Vec<(String, String)>,
-    /// Where the agent's program is taken from at each start, if not from where [`binaries::ours`] finds it: another version.
+    /// A directory with another version of the agent, to use instead of the one that [`binaries::ours`] finds.
     pub programs: Option<PathBuf>,
     agent: Option<Program>,
 }
@@ -51,25 +51,25 @@ impl Node {
         }
     }
 
-    /// `n1`
+    /// Returns the node's name, such as `n1`.
     pub fn name(&self) -> &str {
         &self.config.node.name
     }
 
-    /// The machine it runs on: power, freezing, processes.
+    /// Returns the host that the node runs on.
     pub fn host(&self) -> &Host {
         &self.host
     }
 
-    /// Whether it only votes.
     pub fn is_witness(&self) -> bool {
         self.config.postgres.is_none()
     }
 
-    /// Where clients reach its server.
+    /// Returns the server's client address.
     ///
     /// # Errors
-    /// It is a witness.
+    ///
+    /// Fails on a witness.
     pub fn pg_address(&self) -> Result<SocketAddr> {
         let postgres = self.config.postgres.as_ref();
         Ok(postgres
@@ -77,20 +77,21 @@ impl Node {
             .advertise)
     }
 
-    /// Where peers and `pgctl` reach its agent.
+    /// Returns the agent's address for peers and `pgctl`.
     pub fn peer_address(&self) -> SocketAddr {
         self.config.peer.listen
     }
 
-    /// Where its health endpoints are.
+    /// Returns the address of the health endpoints.
     pub fn http_address(&self) -> SocketAddr {
         self.config.http.listen
     }
 
-    /// Its data directory.
+    /// Returns the data directory.
     ///
     /// # Errors
-    /// It is a witness.
+    ///
+    /// Fails on a witness.
     pub fn data_dir(&self) -> Result<&Path> {
         let postgres = self.config.postgres.as_ref();
         Ok(&postgres
@@ -98,12 +99,12 @@ impl Node {
             .data_dir)
     }
 
-    /// What its agent has logged, over all its lives.
+    /// Returns the path of the agent's log, which accumulates across restarts.
     pub fn log_path(&self) -> PathBuf {
         self.host.dir().join("agent.log")
     }
 
-    /// The end of the agent's log, for messages about failures.
+    /// Returns the last lines of the agent's log, for failure messages.
     pub fn log_tail(&self, lines: usize) -> String {
         let text = fs::read(self.log_path()).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
@@ -111,22 +112,20 @@ impl Node {
         all[all.len().saturating_sub(lines)..].join("\n")
     }
 
-    /// Switches the host on, with nothing running on it yet: to prepare its disk.
-    ///
-    /// # Errors
-    /// See [`Host::power_on`].
+    /// Powers the host on without starting the agent, so that a test can prepare its disk.
     pub async fn power_on(&mut self) -> Result<()> {
         self.host.power_on().await
     }
 
-    /// Writes `node.toml`, switches the host on if it is off, and starts the agent. Does not wait for anything that
-    /// the agent then does.
+    /// Writes `node.toml`, powers the host on if necessary, and starts the agent. Does not wait for the agent to become
+    /// ready.
     ///
     /// # Errors
-    /// The agent runs already, or its program is not built.
+    ///
+    /// Fails if the agent is already running or is not built.
     pub async fn start(&mut self) -> Result<()> {
-        // One that was killed a moment ago needs a processor to end.
-        wait_until("the agent before it has ended", ENDS_WITHIN, || async {
+        // An agent that was just killed may not have exited yet.
+        wait_until("the previous agent has exited", ENDS_WITHIN, || async {
             ensure!(
                 self.agent_pid().is_none(),
                 "the agent of {} runs already",
@@ -161,7 +160,7 @@ impl Node {
             .chain([agent, "--config".into(), config].map(|word| word.display().to_string()))
             .collect();
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        // `env` becomes the agent: it is no process of its own.
+        // `env` execs the agent, so there is no extra process.
         let started = self.host.run(
             &OsUser::current()?,
             &self.log_path(),
@@ -172,30 +171,24 @@ impl Node {
         Ok(())
     }
 
-    /// Cuts the power of the whole node: agent, server and all, at once. Returns the moment just before.
-    ///
-    /// # Errors
-    /// See [`Host::power_off`].
+    /// Cuts the power to the node, killing its agent and server at once. Returns the time just before the cut.
     pub fn power_off(&mut self) -> Result<Mono> {
         let at = self.host.power_off()?;
         self.agent = None;
         Ok(at)
     }
 
-    /// The agent's process id; `None` if it does not run.
+    /// Returns the agent's PID, or `None` if it is not running.
     pub fn agent_pid(&self) -> Option<i32> {
         self.agent.as_ref()?.pid()
     }
 
-    /// The running agent, for its exit status.
+    /// Returns the agent process, for example to read its exit status.
     pub fn agent(&mut self) -> Option<&mut Program> {
         self.agent.as_mut()
     }
 
-    /// Sends a signal to the agent alone; its server is left to itself.
-    ///
-    /// # Errors
-    /// It does not run.
+    /// Sends a signal to the agent only, not to its server. Returns the time just before.
     pub fn signal_agent(&self, signal: Signal) -> Result<Mono> {
         let at = Mono::now();
         let agent = self
@@ -206,18 +199,12 @@ impl Node {
         Ok(at)
     }
 
-    /// Makes the agent die by SIGKILL when it next reaches the failpoint `name`. Only debug builds have failpoints.
-    ///
-    /// # Errors
-    /// The node's directory cannot be written.
+    /// Makes the agent die by `SIGKILL` when it next reaches the failpoint `name`. Only debug builds have failpoints.
     pub fn arm_failpoint(&self, name: &str) -> Result<()> {
         Ok(fs::write(self.host.dir().join(name), "")?)
     }
 
-    /// Waits until the agent has died at the armed failpoint `name`.
-    ///
-    /// # Errors
-    /// It has not reached the failpoint within [`crate::DEADLINE`].
+    /// Waits up to [`crate::DEADLINE`] until the agent has died at the armed failpoint `name`.
     pub async fn wait_for_failpoint(&self, name: &str) -> Result<()> {
         wait_until(&format!("the agent dies at {name}"), crate::DEADLINE, || async {
             ensure!(
@@ -230,7 +217,7 @@ impl Node {
         .await
     }
 
-    /// The guard's process id; `None` if none runs.
+    /// Returns the guard's PID, or `None` if it is not running.
     pub fn guard_pid(&self) -> Option<i32> {
         self.host
             .processes()
@@ -239,15 +226,12 @@ impl Node {
             .map(|process| process.pid)
     }
 
-    /// The server's main process; `None` if it does not run.
+    /// Returns the postmaster's PID, or `None` if it is not running.
     pub fn postmaster_pid(&self) -> Option<i32> {
         self.host.postmaster_pid(self.data_dir().ok()?)
     }
 
-    /// Sends a signal to the server's main process alone.
-    ///
-    /// # Errors
-    /// It does not run.
+    /// Sends a signal to the postmaster only. Returns the time just before.
     pub fn signal_postmaster(&self, signal: Signal) -> Result<Mono> {
         let pid = self
             .postmaster_pid()
@@ -257,23 +241,17 @@ impl Node {
         Ok(at)
     }
 
-    /// Asks one of its health endpoints.
-    ///
-    /// # Errors
-    /// No answer.
+    /// Requests one of the node's health endpoints.
     pub async fn http(&self, path: &str) -> Result<Response> {
         http::get(self.http_address(), path, HTTP_DEADLINE).await
     }
 
-    /// Whether a health endpoint answers 200.
+    /// Returns whether a health endpoint responds with 200.
     pub async fn says(&self, path: &str) -> bool {
         self.http(path).await.is_ok_and(|answer| answer.status == 200)
     }
 
-    /// Runs SQL on its server as a client would, over TCP; rows of text.
-    ///
-    /// # Errors
-    /// See [`sql::query`].
+    /// Runs SQL on the node's server over TCP, and returns the rows as text.
     pub async fn sql(&self, query: &str) -> Result<Vec<Vec<Option<String>>>> {
         sql::query(self.pg_address()?, query).await
     }

@@ -1,4 +1,4 @@
-//! `node.toml`, as the agent reads it.
+//! Generates `node.toml` for a test node.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -6,59 +6,56 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 
-/// One node's configuration file. Public fields, so that a test can make any mistake it wants.
+/// One node's configuration file. The fields are public, so that tests can also write invalid configurations.
 #[derive(Clone, Debug, Serialize)]
 pub struct NodeConfig {
-    /// Who this node is.
     pub node: NodeSection,
-    /// Whom it belongs to.
     pub cluster: ClusterSection,
-    /// gRPC for peers and `pgctl`; lease renewals by UDP on the same number.
+    /// The port for gRPC from peers and `pgctl`, and for UDP lease renewals.
     pub peer: Listen,
-    /// Health endpoints.
+    /// The address of the health endpoints.
     pub http: Listen,
-    /// `[security]`, as it stands in the file.
+    /// The raw `[security]` section.
     #[serde(skip_serializing_if = "toml::Table::is_empty")]
     pub security: toml::Table,
-    /// The server; absent on a witness.
+    /// The `[postgres]` section, which a witness lacks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub postgres: Option<PostgresSection>,
-    /// `[fencing]`, as it stands in the file.
+    /// The raw `[fencing]` section.
     #[serde(skip_serializing_if = "toml::Table::is_empty")]
     pub fencing: toml::Table,
-    /// `[archive]`, as it stands in the file.
+    /// The raw `[archive]` section.
     #[serde(skip_serializing_if = "toml::Table::is_empty")]
     pub archive: toml::Table,
-    /// `[rollout]`, as it stands in the file.
+    /// The raw `[rollout]` section.
     #[serde(skip_serializing_if = "toml::Table::is_empty")]
     pub rollout: toml::Table,
-    /// `[hooks]`, as it stands in the file.
+    /// The raw `[hooks]` section.
     #[serde(skip_serializing_if = "toml::Table::is_empty")]
     pub hooks: toml::Table,
-    /// `[poolers]`, as it stands in the file.
+    /// The raw `[poolers]` section.
     #[serde(skip_serializing_if = "toml::Table::is_empty")]
     pub poolers: toml::Table,
-    /// Used once, when the cluster is created.
+    /// Settings that apply only when the cluster is bootstrapped.
     pub bootstrap: BootstrapSection,
 }
 
-/// `[node]`
+/// The `[node]` section.
 #[derive(Clone, Debug, Serialize)]
 pub struct NodeSection {
-    /// `n1`
+    /// The node's name, such as `n1`.
     pub name: String,
-    /// Where the agent keeps its own files.
+    /// The agent's state directory.
     pub state_dir: PathBuf,
 }
 
-/// `[cluster]`
+/// The `[cluster]` section.
 #[derive(Clone, Debug, Serialize)]
 pub struct ClusterSection {
-    /// The cluster's name.
     pub name: String,
-    /// Every node, this one included.
+    /// Every node, including this one.
     pub members: Vec<Member>,
-    /// The servers of another cluster that this one is founded as a copy of.
+    /// For a standby cluster, the connection string of the source cluster.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub follows: String,
 }
@@ -66,11 +63,11 @@ pub struct ClusterSection {
 /// One entry of `members`.
 #[derive(Clone, Debug, Serialize)]
 pub struct Member {
-    /// `n1`
+    /// The node's name, such as `n1`.
     pub name: String,
-    /// Its peer address.
+    /// The node's peer address.
     pub peer: SocketAddr,
-    /// Whether it has no server, and only votes.
+    /// Whether the node only votes and has no server.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
 }
@@ -78,36 +75,34 @@ pub struct Member {
 /// An address to listen on.
 #[derive(Clone, Debug, Serialize)]
 pub struct Listen {
-    /// `127.0.0.1:7001`
     pub listen: SocketAddr,
 }
 
-/// `[postgres]`
+/// The `[postgres]` section.
 #[derive(Clone, Debug, Serialize)]
 pub struct PostgresSection {
-    /// The data directory.
     pub data_dir: PathBuf,
-    /// Where `postgres` and its companions are.
+    /// The directory of the PostgreSQL binaries.
     pub bin_dir: PathBuf,
-    /// Where clients and standbys connect.
+    /// The address that the server listens on.
     pub listen: SocketAddr,
-    /// The address that other nodes are told.
+    /// The address that other nodes use to connect.
     pub advertise: SocketAddr,
-    /// The folder of the server's Unix socket.
+    /// The directory of the server's Unix socket.
     pub socket_dir: PathBuf,
-    /// Where `pg_wal` goes, if not into the data directory.
+    /// The location of `pg_wal`, if it is outside the data directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wal_dir: Option<PathBuf>,
-    /// A server that runs when the cluster is founded goes on.
+    /// Whether bootstrap adopts a server that is already running.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub adopt_running: bool,
-    /// Lines for pg_hba.conf.
+    /// Entries for `pg_hba.conf`.
     pub hba: Vec<String>,
-    /// Settings of the server.
+    /// PostgreSQL parameters.
     pub parameters: BTreeMap<String, String>,
 }
 
-/// `[bootstrap]`
+/// The `[bootstrap]` section.
 #[derive(Clone, Debug, Serialize)]
 pub struct BootstrapSection {
     /// `lan-fast`, `default` or `wan`.
@@ -117,10 +112,11 @@ pub struct BootstrapSection {
 }
 
 impl NodeConfig {
-    /// The file's text.
+    /// Returns the text of the file.
     ///
     /// # Errors
-    /// A value has no form in TOML (a path that is not UTF-8).
+    ///
+    /// Fails if a path is not valid UTF-8.
     pub fn to_toml(&self) -> anyhow::Result<String> {
         Ok(toml::to_string(self)?)
     }

@@ -1,4 +1,4 @@
-//! Accounts: servers refuse to run as root.
+//! Selects the OS account for PostgreSQL, which refuses to run as root.
 
 use std::fs;
 use std::path::Path;
@@ -6,22 +6,22 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use nix::unistd::{Gid, Uid, User};
 
-/// The account that programs run under.
+/// An OS account that runs programs.
 #[derive(Clone, Debug)]
 pub struct OsUser {
-    /// Its name: `postgres`.
+    /// The account's name, such as `postgres`.
     pub name: String,
-    /// Its user id.
     pub uid: Uid,
-    /// Its primary group.
+    /// The primary group.
     pub gid: Gid,
 }
 
 impl OsUser {
-    /// The account this process runs under.
+    /// Returns this process's account.
     ///
     /// # Errors
-    /// It has no name in the user database.
+    ///
+    /// Fails if the account is not in the user database.
     pub fn current() -> Result<OsUser> {
         let user = User::from_uid(Uid::effective()).context("cannot read the user database")?;
         let user =
@@ -33,11 +33,8 @@ impl OsUser {
         })
     }
 
-    /// The account for servers, which refuse to run as root: ours if we are not root, else `postgres` if it exists,
-    /// else `nobody`.
-    ///
-    /// # Errors
-    /// None of these is in the user database.
+    /// Returns the account for servers: the current one unless it is root, otherwise `postgres` if it exists, otherwise
+    /// `nobody`.
     pub fn for_servers() -> Result<OsUser> {
         if !Uid::effective().is_root() {
             return OsUser::current();
@@ -54,11 +51,8 @@ impl OsUser {
         bail!("neither user postgres nor user nobody exists; run scripts/install-deps")
     }
 
-    /// Makes `dir` (its parents must exist), owned by this user, readable by all: a server cannot use a folder
-    /// below one that it may not enter.
-    ///
-    /// # Errors
-    /// It cannot be made or given away.
+    /// Creates `dir`, owned by this user. Its parent must exist. The mode is 0755, because a server must be able to
+    /// traverse all parents of its directories.
     pub fn make_dir(&self, dir: &Path) -> Result<()> {
         use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
         let failed = || format!("cannot make {} for user {}", dir.display(), self.name);

@@ -1,4 +1,4 @@
-//! PgBouncer before a proxy, with the settings that `pgctl generate pgbouncer` writes.
+//! Runs PgBouncer in front of a proxy, with the settings from `pgctl generate pgbouncer`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -12,19 +12,17 @@ use crate::lab::Lab;
 use crate::program::Program;
 use crate::{DEADLINE, sql};
 
-/// A running pooler; it ends with its host.
+/// A running PgBouncer, which stops with its host.
 pub struct Pgbouncer {
-    /// Where clients connect. `pgctl` may open the admin console there.
+    /// The client address. The user `pgctl` may also open the admin console there.
     pub address: SocketAddr,
     _program: Program,
     host: Host,
 }
 
 impl Pgbouncer {
-    /// Starts it on `port` of `host`, before whoever listens at `server`. `generated`: what `pgctl` has written for it.
-    ///
-    /// # Errors
-    /// PgBouncer is not installed, or refuses its configuration.
+    /// Starts PgBouncer on `port` of `host`, forwarding to `server`. `generated` is the output of `pgctl generate
+    /// pgbouncer`.
     pub async fn start(
         lab: &Lab,
         mut host: Host,
@@ -40,7 +38,7 @@ impl Pgbouncer {
             "*" => format!("* = host={} port={} user=postgres", server.ip(), server.port()),
             "listen_addr" => format!("listen_addr = {}", host.ip()),
             "listen_port" => format!("listen_port = {port}"),
-            // Everybody is let in here, as on the servers.
+            // Trust all clients, as the lab's servers do.
             "auth_type" => "auth_type = any\nunix_socket_dir =".to_owned(),
             "auth_file" => String::new(),
             _ => line.to_owned(),
@@ -53,7 +51,7 @@ impl Pgbouncer {
         let program = PathBuf::from("/usr/sbin/pgbouncer");
         let mut program = host.run(user, &log, &program, &[&file.display().to_string()])?;
         let address = SocketAddr::from((host.ip(), port));
-        wait_until("PgBouncer leads to a server", DEADLINE, || {
+        wait_until("PgBouncer can reach a server", DEADLINE, || {
             let ended = program.ended();
             let log = log.clone();
             async move {
@@ -74,15 +72,11 @@ impl Pgbouncer {
         })
     }
 
-    /// The path of its log.
     pub fn log_path(&self) -> PathBuf {
         self.host.dir().join("pgbouncer/log")
     }
 
-    /// The names of the databases that are paused.
-    ///
-    /// # Errors
-    /// The admin console does not respond.
+    /// Returns the names of the paused databases.
     #[allow(clippy::disallowed_methods, reason = "an independent client")]
     pub async fn paused_databases(&self) -> Result<Vec<String>> {
         let mut config = sql::config(self.address);

@@ -1,4 +1,4 @@
-//! Ports on loopback that stay ours for the whole run, also while nobody listens on them.
+//! Allocates loopback ports that stay reserved for the whole run, even while nothing listens on them.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -6,14 +6,14 @@ use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, bail};
 
-/// Below the range from which Linux takes the local ports of outgoing connections (32768 and up), so that a port
-/// whose node is switched off for a while is not taken by somebody's client.
+/// The ports lie below Linux's ephemeral range (32768 and up), so that an outgoing connection cannot take the port of a
+/// node that is powered off.
 const FIRST: u16 = 12_000;
 const BLOCK: u16 = 50;
 const BLOCKS: u16 = 400;
 
 struct Reserved {
-    /// Holds the file lock of each block for as long as the process lives.
+    /// The file lock of each reserved block, held until the process exits.
     locks: Vec<File>,
     next: u16,
     end: u16,
@@ -25,11 +25,12 @@ static RESERVED: Mutex<Reserved> = Mutex::new(Reserved {
     end: 0,
 });
 
-/// A port on 127.0.0.1 that is free for TCP and UDP, and that no other run of the lab on this machine gets before
-/// this process ends.
+/// Returns a port on 127.0.0.1 that is free for TCP and UDP. No other lab process on this machine gets it until this
+/// process exits.
 ///
 /// # Errors
-/// All blocks are taken (some 400 runs at once), or the lock files cannot be written.
+///
+/// Fails if all blocks are taken (about 400 concurrent runs), or if the lock files cannot be written.
 pub fn free_port() -> Result<u16> {
     let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
@@ -47,7 +48,7 @@ pub fn free_port() -> Result<u16> {
 }
 
 fn reserve_block(reserved: &mut Reserved) -> Result<()> {
-    // Locks are per user: a second user's runs are kept apart by the bind test alone.
+    // The locks are per user. Only the bind test separates the runs of different users.
     let dir = std::env::temp_dir().join(format!("pgctl-lab-ports-{}", nix::unistd::geteuid()));
     fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let offset = (std::process::id() % u32::from(BLOCKS)) as u16;

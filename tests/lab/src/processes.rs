@@ -1,4 +1,4 @@
-//! Which processes live on a host, seen from outside.
+//! Inspects and signals a host's processes from outside its namespaces.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,20 +10,20 @@ use nix::unistd::Pid;
 /// One process of a host.
 #[derive(Clone, Debug)]
 pub struct ProcessInfo {
-    /// Its id here, outside: the one to send signals to.
+    /// The PID in this process's namespace, which is the one to send signals to.
     pub pid: i32,
-    /// Its id as the host itself (and `postmaster.pid`) sees it.
+    /// The PID in the host's namespace, as written to `postmaster.pid`.
     pub inner_pid: i32,
-    /// Its parent's id here; 0 if the parent is not visible.
+    /// The parent's outer PID, or 0 if the parent is not visible.
     pub parent: i32,
-    /// The kernel's name for it: the program's name, cut to 15 bytes.
+    /// The program name, which the kernel truncates to 15 bytes.
     pub name: String,
     /// The kernel's state letter: `R`, `S`, `D`, `T` (stopped), `Z` (zombie) ...
     pub state: char,
 }
 
 impl ProcessInfo {
-    /// Reads one process; `None` if it is gone.
+    /// Reads a process's status. Returns `None` if it no longer exists.
     pub fn read(pid: i32) -> Option<ProcessInfo> {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         let field = |name: &str| {
@@ -41,13 +41,13 @@ impl ProcessInfo {
         })
     }
 
-    /// Whether it can still run: not a zombie.
+    /// Returns whether the process is neither a zombie nor dead.
     pub fn alive(&self) -> bool {
         !matches!(self.state, 'Z' | 'X')
     }
 }
 
-/// All processes in the same PID namespace as `init`, in no order.
+/// Returns all processes in the same PID namespace as `init`, in arbitrary order.
 pub fn in_namespace_of(init: i32) -> Vec<ProcessInfo> {
     let Ok(namespace) = fs::read_link(format!("/proc/{init}/ns/pid")) else {
         return Vec::new();
@@ -59,7 +59,7 @@ pub fn in_namespace_of(init: i32) -> Vec<ProcessInfo> {
         .collect()
 }
 
-/// The children of `parent`, in no order.
+/// Returns the children of `parent`, in arbitrary order.
 pub fn children_of(parent: i32) -> Vec<ProcessInfo> {
     all_pids()
         .into_iter()
@@ -68,30 +68,24 @@ pub fn children_of(parent: i32) -> Vec<ProcessInfo> {
         .collect()
 }
 
-/// Sends a signal by process id.
-///
-/// # Errors
-/// The process is gone, or not ours.
+/// Sends a signal to a process.
 pub fn signal(pid: i32, signal: Signal) -> Result<()> {
     kill(Pid::from_raw(pid), signal).with_context(|| format!("cannot send {signal} to process {pid}"))
 }
 
-/// Resident and proportional memory of a process and how much processor time it has used.
+/// The memory and CPU usage of a process.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Footprint {
-    /// Resident set, bytes (`VmRSS`).
+    /// The resident set size (`VmRSS`).
     pub rss_bytes: u64,
-    /// Proportional set, bytes: shared pages divided by their users (`smaps_rollup`).
+    /// The proportional set size, which divides shared pages among their users (`smaps_rollup`).
     pub pss_bytes: u64,
-    /// User and system time since its start, milliseconds (10 ms steps).
+    /// User and system CPU time since the process started, with a resolution of 10 ms.
     pub cpu_ms: u64,
 }
 
 impl Footprint {
-    /// Reads the footprint of one process.
-    ///
-    /// # Errors
-    /// The process is gone, or `/proc` is not readable.
+    /// Reads the footprint of a process from `/proc`.
     pub fn read(pid: i32) -> Result<Footprint> {
         let proc = PathBuf::from(format!("/proc/{pid}"));
         let read = |name: &str| {
@@ -110,7 +104,7 @@ impl Footprint {
                 * 1024
         };
         let stat = read("stat")?;
-        // The second field, the name in parentheses, may hold spaces: count from the last parenthesis.
+        // The second field, the name in parentheses, may contain spaces, so count from the last parenthesis.
         let after_name: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
         let ticks = |index: usize| {
             after_name

@@ -1,4 +1,4 @@
-//! A program that runs on a host, seen from outside.
+//! A handle to a program that runs on a host.
 
 use std::process::{Child, ExitStatus};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,7 +14,7 @@ use crate::processes::{self, ProcessInfo};
 #[derive(Debug)]
 pub struct Program {
     name: String,
-    /// The program's parent outside: it waits for it and passes its exit status on.
+    /// The program's parent outside the host. It waits for the program and forwards its exit status.
     nsenter: Arc<Mutex<Child>>,
 }
 
@@ -27,7 +27,7 @@ impl Program {
         lock(&self.nsenter).id() as i32
     }
 
-    /// The program's own process id, outside; `None` once it has ended.
+    /// Returns the program's outer PID, or `None` if it has exited.
     pub fn pid(&self) -> Option<i32> {
         let child = processes::children_of(self.parent())
             .into_iter()
@@ -35,36 +35,31 @@ impl Program {
         Some(child.pid)
     }
 
-    /// How the program ended; `None` while it runs.
-    ///
-    /// # Errors
-    /// It is not ours to wait for (a bug of the lab).
+    /// Returns the exit status, or `None` if the program is still running.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
         lock(&self.nsenter)
             .try_wait()
             .with_context(|| format!("cannot wait for {}", self.name))
     }
 
-    /// Sends a signal to the program itself (not to its children).
-    ///
-    /// # Errors
-    /// The program has ended.
+    /// Sends a signal to the program only, not to its children.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let pid = self
             .pid()
             .with_context(|| format!("{} is not running", self.name))?;
         processes::signal(pid, signal)?;
         if signal == Signal::SIGCONT || signal == Signal::SIGKILL {
-            // nsenter stops itself along with its child, and must run again to reap it.
+            // `nsenter` stops itself when its child is stopped, and must run again to reap it.
             processes::signal(self.parent(), Signal::SIGCONT)?;
         }
         Ok(())
     }
 
-    /// Waits until the program has ended by itself.
+    /// Waits until the program exits.
     ///
     /// # Errors
-    /// It still runs after the lab's general deadline.
+    ///
+    /// Fails if it is still running after the lab's default timeout.
     pub async fn wait(&mut self) -> Result<ExitStatus> {
         let name = self.name.clone();
         let this = std::cell::RefCell::new(self);

@@ -1,4 +1,4 @@
-//! One question to one server, with a deadline.
+//! Runs single queries against a server, with timeouts.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio_postgres::{Config, NoTls, SimpleQueryMessage};
 const CONNECT: Duration = Duration::from_secs(2);
 const ANSWER: Duration = Duration::from_secs(10);
 
-/// A connection's settings as every client of the lab uses them: superuser `postgres`, trusted.
+/// Returns the connection settings of the lab's clients: the superuser `postgres`, with trust authentication.
 pub fn config(server: SocketAddr) -> Config {
     let mut config = Config::new();
     config
@@ -22,18 +22,12 @@ pub fn config(server: SocketAddr) -> Config {
     config
 }
 
-/// Runs `query` and returns its rows as text, `None` for null.
-///
-/// # Errors
-/// The server cannot be reached, refuses, or does not answer in time.
+/// Runs a query in the `postgres` database, and returns its rows as text, with `None` for null.
 pub async fn query(server: SocketAddr, text: &str) -> Result<Vec<Vec<Option<String>>>> {
     query_in(server, "postgres", text).await
 }
 
-/// The same in another database.
-///
-/// # Errors
-/// As for [`query()`].
+/// Like [`query()`], in the given database.
 #[allow(clippy::disallowed_methods, reason = "an independent client")]
 pub async fn query_in(server: SocketAddr, database: &str, query: &str) -> Result<Vec<Vec<Option<String>>>> {
     let (client, connection) = timeout(CONNECT, config(server).dbname(database).connect(NoTls))
@@ -53,10 +47,11 @@ pub async fn query_in(server: SocketAddr, database: &str, query: &str) -> Result
     Ok(rows.collect())
 }
 
-/// The one value that `query` returns.
+/// Returns the first column of the query's first row.
 ///
 /// # Errors
-/// As for [`query()`]; also if there is no row or the value is null.
+///
+/// Fails if the query fails, returns no row, or returns null.
 pub async fn value(server: SocketAddr, text: &str) -> Result<String> {
     let rows = query(server, text).await?;
     let first = rows

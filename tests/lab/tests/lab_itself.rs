@@ -1,5 +1,5 @@
-//! The lab's own promises, with plain PostgreSQL servers and no agent: power cuts, cuts in the network, clients that
-//! remember. What the lab says of a cluster is worth no more than this.
+//! Tests the lab itself with plain PostgreSQL servers and no agent: power cuts, network faults and client histories.
+//! All cluster tests depend on these mechanisms.
 
 mod plain;
 
@@ -98,7 +98,7 @@ async fn a_frozen_host_is_silent_until_thawed() -> Result<()> {
             .iter()
             .filter(|p| p.state != 'T' && p.inner_pid != 1)
             .collect();
-        // Init's own helper is stopped too: only init itself stays awake, to be killed at a power cut.
+        // Init's helper is stopped too. Only init keeps running, so that a power cut can kill it.
         if awake.is_empty() {
             Ok(())
         } else {
@@ -119,14 +119,14 @@ async fn a_warning_with_a_success_is_not_an_acknowledgement() -> Result<()> {
     let lab = Lab::new()?;
     let node = Plain::new(&lab, "n1").await?;
     Writer::prepare(node.address).await?;
-    // Nobody is there to acknowledge: every commit waits, until the wait is cancelled, which "succeeds".
+    // With no standby to confirm it, every commit waits until it is canceled, which then looks like success.
     sql::query(
         node.address,
         "ALTER SYSTEM SET synchronous_standby_names = 'nobody'",
     )
     .await?;
     sql::query(node.address, "SELECT pg_reload_conf()").await?;
-    wait_until("the setting is in force", DEADLINE, || async {
+    wait_until("the setting is in effect", DEADLINE, || async {
         match sql::value(node.address, "SHOW synchronous_standby_names")
             .await?
             .as_str()
@@ -180,7 +180,7 @@ async fn signals_reach_the_program_itself() -> Result<()> {
     })
     .await?;
     program.signal(Signal::SIGCONT)?;
-    wait_until("it goes on", DEADLINE, || async {
+    wait_until("the program resumes", DEADLINE, || async {
         (state() == Some('S')).then_some(()).context("asleep")
     })
     .await?;
@@ -230,7 +230,7 @@ async fn cuts_drop_what_they_say_and_heal() -> Result<()> {
     assert_eq!(sql::value(b.address, "SELECT 1").await?, "1");
     network.heal()?;
 
-    // One way: what b sends to a is dropped, so no TCP connection can be made either way, but one-way traffic flows.
+    // A one-way cut drops the clients' packets to `a`. TCP fails in both directions, but UDP from `a` still arrives.
     let listener = std::net::UdpSocket::bind(("0.0.0.0", 0))?;
     listener.set_nonblocking(true)?;
     network.cut_one_way(lab::End::Clients, end_a.clone())?;
@@ -259,7 +259,7 @@ async fn cuts_drop_what_they_say_and_heal() -> Result<()> {
 
 #[tokio::test]
 async fn a_lossy_link_loses_a_part_and_a_slow_one_is_slow_until_healed() -> Result<()> {
-    // Fewer than fit into the buffer of a socket that nobody reads meanwhile.
+    // Few enough datagrams to fit into the socket's receive buffer.
     const SENT: usize = 200;
     let lab = Lab::with_hosts()?;
     let a = Plain::new(&lab, "a").await?;
@@ -316,7 +316,7 @@ async fn a_host_that_loses_power_is_silent_and_comes_back_at_its_address() -> Re
     assert!(sql::value(node.address, "SELECT 1").await.is_err());
     node.start().await?;
     assert_eq!(sql::value(node.address, "SELECT 1").await?, "1");
-    // Or those who knew it would look for it in vain for half a minute.
+    // A new MAC address would leave the host unreachable for 30 s because of stale ARP entries.
     assert_eq!(hardware(&node)?, before);
     Ok(())
 }

@@ -1,12 +1,12 @@
-//! Valid input that was mangled: what decoders meet behind a bad disk, a bad cable or a bad program.
+//! Proptest strategies that corrupt valid input, as a faulty disk, network or program would.
 //!
-//! Arbitrary bytes seldom get past a decoder's first check. Valid ones with a few faults in them do.
+//! Random bytes rarely pass a decoder's first check. Valid input with a few faults reaches much deeper.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-/// One fault. Places are drawn anew for whatever length the input has by then.
+/// One corruption. Its positions are resolved against the input's length when it is applied.
 #[derive(Debug, Clone)]
 enum Fault<T> {
     Flip { at: Index, bit: u32 },
@@ -18,7 +18,7 @@ enum Fault<T> {
     Blank { from: Index, to: Index },
 }
 
-/// What a fault may strike.
+/// An element of the input: a byte or a character.
 trait Item: Clone + std::fmt::Debug + 'static {
     const BLANK: Self;
     fn flipped(&self, bit: u32) -> Self;
@@ -35,7 +35,7 @@ impl Item for u8 {
     }
 }
 
-/// What decides about the meaning of a text in one grammar or another.
+/// Characters that are significant in common grammars.
 const SIGNS: &[char] = &[
     '\'',
     '"',
@@ -104,7 +104,7 @@ fn fault<T: Item>() -> impl Strategy<Value = Fault<T>> {
 impl<T: Item> Fault<T> {
     fn strike(&self, input: &mut Vec<T>) {
         let length = input.len();
-        // Behind the last item is a place too.
+        // The position after the last item is valid too.
         let place = |at: &Index| at.index(length + 1);
         let span = |one: &Index, other: &Index| {
             let (one, other) = (place(one), place(other));
@@ -147,28 +147,28 @@ fn struck<T: Item>(valid: Vec<T>, faults: std::ops::Range<usize>) -> impl Strate
     })
 }
 
-/// `valid` with one to four faults; now and then they leave it as it was.
+/// Generates `valid` with one to four faults. Occasionally the result is unchanged.
 pub fn bytes(valid: &[u8]) -> impl Strategy<Value = Vec<u8>> + use<> {
     struck(valid.to_vec(), 1..5)
 }
 
-/// `valid` with one fault.
+/// Generates `valid` with one fault.
 pub fn bytes_once(valid: &[u8]) -> impl Strategy<Value = Vec<u8>> + use<> {
     struck(valid.to_vec(), 1..2)
 }
 
-/// `valid` with one to four faults among its characters.
+/// Generates `valid` with one to four character-level faults.
 pub fn text(valid: &str) -> impl Strategy<Value = String> + use<> {
     struck(valid.chars().collect::<Vec<char>>(), 1..5).prop_map(String::from_iter)
 }
 
-/// Characters of every kind, those that grammars care about more often than others.
+/// Generates arbitrary text, biased toward syntactically significant characters.
 pub fn any_text(length: std::ops::Range<usize>) -> impl Strategy<Value = String> {
     vec(char::any(), length).prop_map(String::from_iter)
 }
 
-/// How many cases a test that costs more, or less, than others should try: `usually`, unless `PROPTEST_CASES` asks for
-/// more or for fewer, in proportion.
+/// Returns a configuration with `usually` cases, for tests that are unusually slow or fast. `PROPTEST_CASES` scales the
+/// number proportionally.
 #[must_use]
 pub fn cases(usually: u32) -> ProptestConfig {
     let config = ProptestConfig::default();

@@ -1,4 +1,4 @@
-//! One request and its answer.
+//! Handles one HTTP request.
 
 use crate::{Act, Asked, Inner};
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use std::fmt::Write;
 
 type Answer = Response<Full<Bytes>>;
 
-/// Nothing here depends on time.
+/// A fixed modification time, in HTTP and ISO 8601 format. No test depends on it.
 const MODIFIED: (&str, &str) = ("Sat, 21 Nov 2026 00:00:00 GMT", "2026-11-21T00:00:00.000Z");
 
 pub(crate) async fn answer(inner: &Inner, request: Request<Incoming>) -> Result<Answer, hyper::Error> {

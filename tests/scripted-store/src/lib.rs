@@ -1,9 +1,9 @@
-//! An object store for tests that does what it is told: it serves, fails, throttles, forgets, lies and dawdles.
+//! A scriptable object store for tests. It can fail, throttle, delay, drop and corrupt requests.
 //!
-//! It speaks as much of S3 and of Google's XML interface as `object_store` uses: put (if absent), get with a range, head,
-//! delete, list. Objects are in memory. Nothing is authenticated.
+//! It implements the parts of the S3 and Google Cloud Storage XML APIs that `object_store` uses: conditional put,
+//! ranged get, head, delete and list. Objects are kept in memory, and requests are not authenticated.
 //!
-//! Every object can be seen and changed from outside, so that a test knows what is really there.
+//! Tests can inspect and modify the stored objects directly.
 
 #![forbid(unsafe_code)]
 
@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-/// What is asked.
+/// The kind of request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Asked {
     Put,
@@ -34,33 +34,33 @@ pub enum Asked {
 /// One request.
 #[derive(Debug, Clone)]
 pub struct Call {
-    /// Counts from 0.
+    /// The request's sequence number, starting at 0.
     pub number: u64,
     pub asked: Asked,
     /// The object's key, or the prefix of a listing.
     pub key: String,
 }
 
-/// What is done about it.
+/// How the store handles a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Act {
-    /// As it should be.
+    /// Handles the request correctly.
     Serve,
-    /// An error, and nothing was done: 500, or 503 with "SlowDown".
+    /// Does nothing and responds with this status, such as 500 or 503 (`SlowDown`).
     Refuse(u16),
-    /// It is done, and the answer is an error.
+    /// Performs the request, but responds with an error.
     LoseAnswer,
-    /// It is done, after a while.
+    /// Performs the request after a delay.
     Dawdle(Duration),
-    /// It is never answered.
+    /// Never responds.
     Hang,
-    /// A put is answered with "done", and not kept.
+    /// Acknowledges a put without storing the object.
     Forget,
-    /// A put is answered with "it is there already", and not kept.
+    /// Rejects a put as "already exists" without storing the object.
     SayExists,
-    /// A put keeps only the first half.
+    /// Stores only the first half of a put.
     KeepHalf,
-    /// A get gives a byte that is not what was put.
+    /// Flips one bit in the response to a get.
     Corrupt,
 }
 
@@ -72,7 +72,7 @@ pub(crate) struct Inner {
     calls: AtomicU64,
 }
 
-/// The server; it ends when it is dropped.
+/// A running store. Dropping it stops the server.
 pub struct ScriptedStore {
     address: SocketAddr,
     inner: Arc<Inner>,
@@ -80,10 +80,7 @@ pub struct ScriptedStore {
 }
 
 impl ScriptedStore {
-    /// Starts one on a free port, which serves everything.
-    ///
-    /// # Errors
-    /// No port is to be had at that address.
+    /// Starts a store on a free port. It initially handles every request correctly.
     pub async fn start(ip: impl Into<IpAddr>) -> std::io::Result<ScriptedStore> {
         let listener = TcpListener::bind((ip.into(), 0)).await?;
         let address = listener.local_addr()?;
@@ -100,34 +97,34 @@ impl ScriptedStore {
         })
     }
 
-    /// Where it is, as a repository's `endpoint` has it.
+    /// Returns the URL for a repository's `endpoint` setting.
     #[must_use]
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// What it does from now on.
+    /// Sets the function that decides how subsequent requests are handled.
     pub fn script(&self, script: impl Fn(&Call) -> Act + Send + Sync + 'static) {
         *self.inner.script.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(script);
     }
 
-    /// It serves everything from now on.
+    /// Handles all subsequent requests correctly.
     pub fn behave(&self) {
         self.script(|_| Act::Serve);
     }
 
-    /// Every key that is there, in order, with the bucket before it.
+    /// Returns all keys in order, each prefixed with its bucket.
     #[must_use]
     pub fn keys(&self) -> Vec<String> {
         self.inner.objects().keys().cloned().collect()
     }
 
-    /// Changes what is there behind everybody's back.
+    /// Modifies the stored objects directly, without a request.
     pub fn change(&self, change: impl FnOnce(&mut BTreeMap<String, Bytes>)) {
         change(&mut self.inner.objects());
     }
 
-    /// How many requests have come.
+    /// Returns the number of requests received.
     #[must_use]
     pub fn calls(&self) -> u64 {
         self.inner.calls.load(Ordering::Relaxed)
@@ -157,7 +154,7 @@ impl Inner {
 }
 
 async fn serve(listener: TcpListener, inner: Arc<Inner>) {
-    // What is under way ends with the server.
+    // Dropping the set aborts the open connections when the server stops.
     let mut connections = tokio::task::JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
         let inner = Arc::clone(&inner);
@@ -166,7 +163,7 @@ async fn serve(listener: TcpListener, inner: Arc<Inner>) {
                 let inner = Arc::clone(&inner);
                 async move { answer(&inner, request).await }
             });
-            // A client that goes away is no matter.
+            // Ignore clients that disconnect.
             let _ = http1::Builder::new()
                 .serve_connection(TokioIo::new(stream), service)
                 .await;

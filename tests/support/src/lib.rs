@@ -55,7 +55,7 @@ pub fn reject_forbidden_retry() {
     }
 }
 
-/// The marker file of an attempt of this test. Only nextest retries, so there is none under `cargo test`.
+/// Returns the marker file for an attempt of this test. Only nextest retries, so there is none under `cargo test`.
 fn marker(attempts_ago: u32) -> Option<PathBuf> {
     let run = env::var("NEXTEST_RUN_ID").ok()?;
     let attempt: u32 = env::var("NEXTEST_ATTEMPT").ok()?.parse().ok()?;
@@ -80,7 +80,7 @@ fn append(path: &Path, line: &str) {
         .unwrap_or_else(|error| panic!("could not write file \"{}\": {error}", path.display()));
 }
 
-/// Makes the first record of a synthetic WAL segment a valid `XLOG_SWITCH`, after which no reader looks at the rest.
+/// Makes the first record of a synthetic WAL segment a valid `XLOG_SWITCH`, so that readers ignore the rest.
 pub fn end_wal_segment(segment: &mut [u8]) {
     segment[16..24].fill(0);
     segment[36..40].copy_from_slice(&8192_u32.to_le_bytes());

@@ -1,4 +1,4 @@
-//! Which feature level is in use, and who holds a higher one back.
+//! Tests reporting of the feature level and of the members that hold it back.
 
 use super::rig::*;
 use agent_core::cluster::FEATURE_LEVEL;
@@ -7,7 +7,7 @@ use proto::control as wire;
 use proto::control::control_server::Control;
 use tonic::Request;
 
-/// What each member's agent understands.
+/// Sets the feature level that each member's agent reports.
 fn understands(rig: &Rig, levels: &[(NodeId, u64)]) {
     let mut reports = rig.overview.reports.lock().expect("no panic");
     for (node, level) in levels {
@@ -28,7 +28,7 @@ async fn shown(rig: &Rig) -> (u64, u64, Vec<(String, String)>) {
     (level.level, level.newest, held_back.collect())
 }
 
-/// n3 answers, n2 is the Raft leader.
+/// n3 serves the request, and n2 is the Raft leader.
 #[tokio::test]
 async fn those_who_hold_the_feature_level_back_are_named_with_the_reason() {
     let rig = rig();

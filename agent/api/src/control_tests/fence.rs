@@ -1,4 +1,4 @@
-//! Fences by hand, fence devices tried out, and watchdogs that settings must leave room for.
+//! Tests manual fencing, fence device tests, and the validation of settings against watchdog timeouts.
 
 use super::rig::{N1, N2, refused, rig};
 use agent_core::view::{WatchdogReport, WatchdogState};

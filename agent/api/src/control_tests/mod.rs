@@ -1,3 +1,5 @@
+//! Tests of the control service against fake ports.
+
 mod access;
 mod feature_level;
 mod fence;

@@ -1,5 +1,5 @@
-//! Noise on the gRPC port: conversations of a real client, recorded and then mangled byte by byte, so that the faults
-//! lie in HTTP/2's frames, in its headers and in the messages alike.
+//! Fuzzes the gRPC port. A real client's traffic is recorded and then corrupted byte by byte, so that faults affect
+//! HTTP/2 frames, headers and messages alike.
 
 use super::rig::{FakeConsensus, N1, N2, assignment, rig};
 use crate::control::ControlService;
@@ -34,7 +34,7 @@ async fn client(address: SocketAddr) -> ControlClient<Channel> {
     ControlClient::new(connected.expect("in time").expect("it listens"))
 }
 
-/// Passes connections on to `server` and keeps what clients send.
+/// Starts a proxy to `server` that records the bytes that clients send.
 async fn recorder(server: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound");
@@ -64,13 +64,13 @@ async fn recorder(server: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
     (address, heard)
 }
 
-/// What clients send for each kind of request.
+/// Returns the bytes that a client sends for each kind of request.
 async fn conversations(server: SocketAddr) -> Vec<Vec<u8>> {
     let mut recorded = Vec::new();
     for which in 0..7 {
         let (address, heard) = recorder(server).await;
         let mut client = client(address).await;
-        // Answered or refused: it is the question that counts.
+        // Only the request matters, so the result is ignored.
         match which {
             0 => drop(client.get_cluster(wire::GetClusterRequest {}).await),
             1 => drop(client.explain(wire::ExplainRequest {}).await),
@@ -123,12 +123,12 @@ async fn conversations(server: SocketAddr) -> Vec<Vec<u8>> {
     recorded
 }
 
-/// Sends `bytes`, reads for a moment, goes away. Says how much came back.
+/// Sends `bytes`, reads briefly and disconnects. Returns the number of bytes received.
 async fn send(address: SocketAddr, bytes: &[u8]) -> usize {
     let Ok(mut stream) = TcpStream::connect(address).await else {
         return 0;
     };
-    // The server may hang up at any point of it.
+    // The server may close the connection at any point.
     let _ = stream.write_all(bytes).await;
     let (mut buffer, mut came) = ([0; 4096], 0);
     while let Ok(Ok(count @ 1..)) =
@@ -164,7 +164,7 @@ async fn mangled_conversations_harm_nobody_else_and_move_no_primary() {
         let bytes = noise.new_tree(&mut runner).expect("a case").current();
         answered += usize::from(send(address, &bytes).await > 0);
         if case % 100 == 0 {
-            // In the middle of it, and not only afterwards.
+            // The service must also respond during the fuzzing.
             assert_eq!(heard_of(address).await, "demo");
         }
     }
@@ -173,7 +173,7 @@ async fn mangled_conversations_harm_nobody_else_and_move_no_primary() {
     is_as_it_was(&rig.consensus);
 }
 
-/// Well-formed frames of any kind with anything in them: kind, flags, stream, payload.
+/// Encodes well-formed HTTP/2 frames from arbitrary (type, flags, stream, payload) tuples.
 fn frames(frames: Vec<(u8, u8, u32, Vec<u8>)>) -> Vec<u8> {
     let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
     for (kind, flags, stream, payload) in frames {

@@ -1,4 +1,4 @@
-//! Switchover and failover.
+//! Tests switchover and manual failover requests.
 
 use crate::progress::{Kind, Watched, stage};
 use agent_core::cluster::{Cause, ClusterState, Command};
@@ -66,7 +66,7 @@ async fn an_aborted_switchover_says_why() {
 async fn the_same_switchover_sent_twice_is_one_switchover() {
     let rig = rig();
     let _first = rig.switchover("s1", "n2").await.expect("started");
-    // Meanwhile n2 would no longer do: the second request must not be judged by that.
+    // n2 is no longer eligible, but the repeated request must not be validated again.
     rig.silence(N2);
     let mut second = rig.switchover("s1", "n2").await.expect("joined");
     assert_eq!(next(&mut second).await.phase, "preparing");

@@ -1,4 +1,4 @@
-//! A control service on fakes of its ports.
+//! Test fixture: a control service with fake ports.
 
 use crate::Visits;
 use crate::control::ControlService;
@@ -32,7 +32,7 @@ pub(super) const N2: NodeId = NodeId(2);
 pub(super) const N3: NodeId = NodeId(3);
 pub(super) const W4: NodeId = NodeId(4);
 
-/// A consensus of one node that applies at once, or fails as it is told.
+/// A single-node consensus that applies commands immediately, or returns the injected `failure`.
 pub(super) struct FakeConsensus {
     pub(super) state: watch::Sender<Arc<ClusterState>>,
     pub(super) failure: Mutex<Option<ProposeError>>,
@@ -114,12 +114,12 @@ impl Consensus for FakeConsensus {
     }
 }
 
-/// What was heard of each node, and how long ago.
+/// Each node's last report and its age.
 pub(super) struct FakeOverview {
     pub(super) reports: Mutex<BTreeMap<NodeId, (Duration, NodeReport)>>,
 }
 
-/// Devices that n2's agent reaches and the others do not.
+/// Fence devices that only n2's agent can reach.
 struct FakeDevices;
 
 impl FakeDevices {
@@ -308,7 +308,8 @@ pub(super) fn standby(node: NodeId, lsn: u64) -> NodeReport {
     report(node, Server::Standby(view))
 }
 
-/// Three data nodes and a witness; n1 holds epoch 5, commits wait for any one of n2 and n3; all are heard of.
+/// Builds a cluster of three data nodes and a witness. n1 holds epoch 5, commits wait for either n2 or n3, and every
+/// data node has a fresh report.
 pub(super) fn rig() -> Rig {
     let state = ClusterState {
         name: "demo".to_owned(),
@@ -441,7 +442,7 @@ pub(super) async fn next(stream: &mut ProgressStream) -> wire::Progress {
 #[track_caller]
 pub(super) fn refused<T>(result: Result<T, Status>, code: Code, id: &str) {
     let Err(status) = result else {
-        panic!("it was taken")
+        panic!("the request was accepted")
     };
     let found = status
         .metadata()

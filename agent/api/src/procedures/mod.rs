@@ -27,7 +27,7 @@ const APPLIED_WITHIN: Duration = Duration::from_secs(1);
 /// How often `Watch` samples the progress within a step.
 const SAMPLE: Duration = Duration::from_millis(500);
 
-/// Answers on any node.
+/// Serves procedure requests on any node.
 #[derive(Clone)]
 pub struct ProcedureService {
     pub(crate) consensus: Arc<dyn Consensus>,
@@ -35,7 +35,7 @@ pub struct ProcedureService {
 }
 
 impl ProcedureService {
-    /// The service as tonic's router takes it.
+    /// Creates the service, wrapped for tonic's router.
     #[must_use]
     pub fn server(
         consensus: Arc<dyn Consensus>,

@@ -10,7 +10,7 @@ const QUIET: Duration = Duration::from_secs(3);
 /// Reports that keep arriving for this long come from a running agent, rather than from a delayed connection.
 const STILL_REPORTING: Duration = Duration::from_secs(9);
 
-/// Why a state directory must not be used any more.
+/// The reason why a state directory must no longer be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Conflict {
     #[error("another agent with the same node ID is running at {address}")]
@@ -19,7 +19,7 @@ pub(super) enum Conflict {
     Outdated { witness: String },
 }
 
-/// What this agent knows about itself.
+/// The identity and state that this agent's state directory claims.
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
     pub cluster_id: String,
@@ -35,7 +35,7 @@ pub(super) struct Claim {
     pub members: usize,
 }
 
-/// The replies, by the address that was asked.
+/// The replies, by queried address.
 pub(super) type Replies = BTreeMap<String, HelloReply>;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Claim {
         replies.filter(|reply| reply.cluster_id == self.cluster_id && reply.node_id != self.node_id)
     }
 
-    /// What each other member knows about this node.
+    /// Returns each other member's observations of this node.
     pub fn sightings<'a>(
         &self,
         replies: &'a Replies,
@@ -85,7 +85,8 @@ impl Claim {
         Some(Conflict::Outdated { witness })
     }
 
-    /// `reporting_for` is how long the previous rounds have continuously ended in [`Verdict::AwaitSilence`].
+    /// Decides whether the agent may start. `reporting_for` is how long the previous rounds have continuously ended in
+    /// [`Verdict::AwaitSilence`].
     pub fn assess(&self, start: Start, replies: &Replies, reporting_for: Duration) -> Verdict {
         if let Some(conflict) = self.conflict(replies) {
             return Verdict::Refuse(conflict);
@@ -106,7 +107,7 @@ impl Claim {
             return Verdict::AwaitSilence;
         }
         let responding: BTreeSet<u64> = self.members(replies).map(|reply| reply.node_id).collect();
-        // The Raft leader passes all reports on, so one member that has a leader knows as much as a majority.
+        // The Raft leader relays all reports, so one member that has a leader is as informative as a majority.
         let is_conclusive =
             (responding.len() + 1) * 2 > self.members || self.members(replies).any(|reply| reply.has_leader);
         if start == Start::Move && !is_conclusive {

@@ -35,7 +35,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Returns this agent's observations of a member. The `peer` and `node_id` fields are filled in by the caller.
 pub type SightingSource = Box<dyn Fn(NodeId) -> peer::Sighting + Send + Sync>;
 
-/// Why the agent must not use its state directory.
+/// The reason why the agent must not use its state directory.
 #[derive(Debug, thiserror::Error)]
 pub enum CloneError {
     #[error(
@@ -172,7 +172,7 @@ fn member_addresses(room: &Room, identity: &Identity, state: &ClusterState) -> B
         .collect()
 }
 
-/// Asks the members, this node's own addresses, and then any other address that the members have for this node.
+/// Queries the members, this node's own addresses, and then any other address that the members have for this node.
 async fn survey(room: &Room, claim: &Claim, members: &BTreeSet<String>) -> Replies {
     let asked: BTreeSet<String> = members.union(&claim.addresses).cloned().collect();
     let mut replies = hello_all(room, &asked).await;
@@ -233,7 +233,7 @@ async fn record_event(room: &Room, claim: &Claim, replies: &Replies, event: Comm
         let request = peer::ForwardRequest {
             route: Some(peer::Route {
                 cluster_id: claim.cluster_id.clone(),
-                // No node has this ID. The refused agent must not speak as its original.
+                // No node has this ID. The refused agent must not impersonate its original.
                 from: 0,
                 to: reply.node_id,
                 agent_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -259,7 +259,7 @@ fn refused(room: &Room, reason: String) -> CloneError {
     }
 }
 
-/// This agent's observations of all members, for its `Hello` reply.
+/// Returns this agent's observations of all members, for its `Hello` reply.
 pub(crate) fn sightings(node: &Node) -> Vec<peer::Sighting> {
     let state = node.view.state();
     let sighting = |(id, member): (&NodeId, &agent_core::cluster::Member)| peer::Sighting {

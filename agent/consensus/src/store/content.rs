@@ -1,4 +1,4 @@
-//! The log as it stands after all its records, and the records that bring it there.
+//! The in-memory content of the Raft log, and its conversion from and to the records of the log file.
 
 use super::frame::{self, At, BadHeader, HEADER_LEN};
 use super::{LOG_FILE, OpenError};
@@ -11,18 +11,18 @@ use std::collections::BTreeMap;
 
 pub(super) const MAGIC: [u8; 8] = *b"pgctlrft";
 
-/// Vote, log and committed index of one node.
+/// The vote, log entries and commit index of one node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct LogContent {
     pub vote: Option<Vote>,
     pub committed: Option<LogId>,
-    /// Everything up to here is in the snapshot only.
+    /// Entries up to and including this one are only in the snapshot.
     pub purged: Option<LogId>,
-    /// By index, without a gap.
+    /// The entries by index, without gaps.
     pub entries: BTreeMap<u64, Entry>,
 }
 
-/// Why a record that is whole cannot be taken.
+/// The reason why a record with a valid checksum cannot be applied.
 enum Unfit {
     Damaged(String),
     TooOld(TooOld),
@@ -38,7 +38,7 @@ impl From<WireError> for Unfit {
 }
 
 impl LogContent {
-    /// The last entry, or the last purged one.
+    /// Returns the ID of the last entry, or of the last purged one.
     #[must_use]
     pub fn last(&self) -> Option<LogId> {
         self.entries
@@ -47,13 +47,13 @@ impl LogContent {
             .or(self.purged)
     }
 
-    /// Whether nothing was ever written.
+    /// Returns whether nothing was ever written.
     #[must_use]
     pub fn is_fresh(&self) -> bool {
         *self == LogContent::default()
     }
 
-    /// Reads a log file. Also says how long its sound part is: what lies behind was torn by a crash.
+    /// Parses a log file. Also returns the length of its valid prefix; the rest was torn by a crash.
     pub(super) fn read(bytes: &[u8], path: &str) -> Result<(LogContent, usize), OpenError> {
         let damaged = |offset: usize, why: &str| OpenError::Damaged {
             path: path.to_owned(),
@@ -102,7 +102,7 @@ impl LogContent {
         }
     }
 
-    /// One batch of records that brings an empty log to this one.
+    /// Returns one batch of records that recreates this content in an empty log.
     pub(super) fn as_batch(&self) -> peer::Batch {
         let mut records = Vec::with_capacity(self.entries.len() + 3);
         records.extend(self.purged.as_ref().map(purged_record));
@@ -136,7 +136,7 @@ impl LogContent {
         Ok(())
     }
 
-    /// Stores an entry behind the last one, or in the place of one that is there.
+    /// Appends an entry after the last one, or replaces an existing one.
     pub(super) fn put(&mut self, entry: Entry) -> Result<(), String> {
         let index = entry.log_id.index;
         let fits = match self.last() {

@@ -1,5 +1,5 @@
-//! Logs and snapshots that a bad disk or a bad hand has changed. Whatever is read of them was written once; the rest is
-//! an error that names the file and the way back.
+//! Property tests with corrupted logs and snapshots. Reading must return only data that was once written, or an error
+//! that names the file and a way to recover.
 
 use super::content::{self, LogContent, MAGIC};
 use super::frame;
@@ -34,7 +34,7 @@ fn membership() -> Membership {
     Membership::new(vec![[1].into(), [1, 2].into()], nodes).expect("valid")
 }
 
-/// What a history consists of; an entry takes the next place.
+/// One write in a generated history. Entries get consecutive indexes.
 #[derive(Debug, Clone)]
 enum Step {
     Vote(u64),
@@ -54,7 +54,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The log's bytes, and its contents as they were after each durable write.
+/// Returns the log file's bytes, and its content after each durable write.
 fn written(steps: &[Step]) -> (Vec<u8>, Vec<LogContent>) {
     let mut bytes = frame::header(MAGIC).to_vec();
     let mut stages = vec![LogContent::default()];
@@ -117,7 +117,7 @@ fn says_the_way_back(error: &OpenError, path: &str) -> bool {
     told.contains(path) && way
 }
 
-/// A batch that nobody in this house writes, with numbers from all over their range.
+/// Generates records that pgctl would never write, with numbers from their whole range.
 fn any_record() -> impl Strategy<Value = peer::Record> {
     use peer::record::Record;
     let number = || prop_oneof![0..6_u64, Just(u64::MAX), Just(u64::MAX - 1), any::<u64>()];
@@ -154,7 +154,7 @@ fn any_record() -> impl Strategy<Value = peer::Record> {
     .prop_map(|record| peer::Record { record: Some(record) })
 }
 
-/// Each index once, from the one after `purged` on.
+/// Returns whether the indexes are consecutive, starting after `purged`.
 fn is_without_a_gap(content: &LogContent) -> bool {
     let indices: Vec<u64> = content.entries.keys().copied().collect();
     let follows = indices.windows(2).all(|pair| pair[0] + 1 == pair[1]);
@@ -165,7 +165,7 @@ fn is_without_a_gap(content: &LogContent) -> bool {
     follows && starts
 }
 
-/// What the whole frames from the beginning on hold.
+/// Returns the contents of the leading valid frames.
 fn frames(bytes: &[u8]) -> Vec<&[u8]> {
     let (mut at, mut found) = (frame::HEADER_LEN, Vec::new());
     while let frame::At::Frame { contents, next } = frame::look(bytes, at) {
@@ -185,7 +185,7 @@ proptest! {
     ) {
         let (content, length) = LogContent::read(&whole, PATH).expect("sound");
         prop_assert_eq!((&content, length), (stages.last().expect("the first"), whole.len()));
-        // No disk cuts exactly one frame out, or doubles it; each that is left has its right checksum.
+        // Skip cases that remove or duplicate exactly one frame. No disk does that, and all checksums would stay valid.
         let (own, left) = (frames(&whole), frames(&found));
         prop_assume!(own.starts_with(&left) || left.iter().any(|frame| !own.contains(frame)));
         match LogContent::read(&found, PATH) {

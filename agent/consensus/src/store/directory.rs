@@ -1,4 +1,4 @@
-//! The few things that the store does with files, behind a trait so that tests can make each of them fail.
+//! The store's file operations, behind traits so that tests can make each of them fail.
 
 use super::OpenError;
 use agent_ports::durable;
@@ -10,49 +10,43 @@ use std::path::{Path, PathBuf};
 
 /// A directory of small files.
 pub trait Directory: Send + 'static {
-    /// The whole file, or `None` if there is none.
-    ///
-    /// # Errors
-    /// The file is there and cannot be read.
+    /// Reads a whole file. Returns `None` if it does not exist.
     fn read(&mut self, name: &str) -> io::Result<Option<Vec<u8>>>;
 
-    /// Creates the file, or replaces it as a whole. When it returns, the new contents survive a crash; until then,
-    /// the old ones do.
+    /// Atomically creates or replaces a file. A crash leaves the old content until this returns, and the new content
+    /// afterward.
     ///
     /// # Errors
-    /// Something failed; the old or the new contents are there.
+    /// After an error, the file has either the old or the new content.
     fn replace(&mut self, name: &str, contents: &[u8]) -> io::Result<()>;
 
-    /// Opens an existing file to append to it.
-    ///
-    /// # Errors
-    /// There is no such file, or it cannot be opened.
+    /// Opens an existing file for appending.
     fn open_to_append(&mut self, name: &str) -> io::Result<Box<dyn AppendFile>>;
 
-    /// The file's name as messages show it.
+    /// Returns the file's path for use in messages.
     fn show(&self, name: &str) -> String;
 }
 
-/// A file that grows at its end.
+/// An append-only file.
 pub trait AppendFile: Send {
-    /// Cuts everything from byte `len` on, durably.
+    /// Durably truncates the file to `len` bytes.
     ///
     /// # Errors
-    /// The file may or may not have been cut.
+    /// After an error, the file may or may not be truncated.
     fn cut(&mut self, len: u64) -> io::Result<()>;
-    /// Adds `bytes`; not durable before [`AppendFile::sync`].
+    /// Appends `bytes`, which are not durable before [`AppendFile::sync`].
     ///
     /// # Errors
-    /// Some of the bytes may have been written.
+    /// After an error, some of the bytes may have been written.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
-    /// Makes durable what was appended.
+    /// Makes the appended bytes durable.
     ///
     /// # Errors
-    /// What was appended since the last success is lost or not, and a second try proves nothing.
+    /// After an error, the bytes since the last success may be lost, and a successful retry proves nothing.
     fn sync(&mut self) -> io::Result<()>;
 }
 
-/// The agent's state directory, locked against a second agent for as long as this value lives.
+/// The agent's state directory, locked against a second agent until this value is dropped.
 #[derive(Debug)]
 pub struct StateDir {
     path: PathBuf,
@@ -62,11 +56,11 @@ pub struct StateDir {
 const LOCK_FILE: &str = "agent.lock";
 
 impl StateDir {
-    /// Creates the directory if needed and locks it. The lock goes with the process, however it ends: a file that is
-    /// left behind does no harm.
+    /// Creates the directory if needed, and locks it. The kernel releases the lock when the process exits, so a
+    /// leftover lock file is harmless.
     ///
     /// # Errors
-    /// Another agent holds the lock, or the directory cannot be made or written.
+    /// Fails if another agent holds the lock, or the directory cannot be created or written.
     pub fn open(path: &Path) -> Result<StateDir, OpenError> {
         let failed = |what, source| OpenError::Io {
             what,
@@ -91,7 +85,7 @@ impl StateDir {
                 return failed("could not lock state directory", errno.into());
             }
             let mut holder = String::new();
-            // Only for the message: whoever holds the lock may not have written its number yet.
+            // The process ID is only for the message. The lock holder may not have written it yet.
             let holder = match file.read_to_string(&mut holder) {
                 Ok(_) if !holder.trim().is_empty() => format!("process {}", holder.trim()),
                 _ => "unknown process ID".to_owned(),
@@ -130,10 +124,7 @@ impl Directory for StateDir {
     }
 }
 
-/// The whole file, or `None` if there is none.
-///
-/// # Errors
-/// The file is there and cannot be read.
+/// Reads a whole file. Returns `None` if it does not exist.
 pub fn read(directory: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
     match fs::read(directory.join(name)) {
         Ok(bytes) => Ok(Some(bytes)),

@@ -1,17 +1,17 @@
-//! How records lie in a file: a header, then frames of length, checksums and contents.
+//! The format of the Raft files: a header, followed by frames that each have a length, checksums and contents.
 
-/// The first bytes of a file: what it is, and in which format.
+/// The length of the file header, which identifies the file type and format version.
 pub const HEADER_LEN: usize = 16;
 /// The format that this agent writes, and the newest that it reads.
 pub const FORMAT: u8 = 1;
 
 const FRAME_HEAD: usize = 12;
-/// No frame is longer; a length above it is damage. Far more than the whole replicated state.
+/// The maximum frame length, far more than the whole replicated state. A greater length means damage.
 const FRAME_MAX: usize = 256 << 20;
-/// What a disk writes as a whole.
+/// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
 
-/// The header of a file of the kind that `magic` names.
+/// Builds the header for the file type `magic`.
 pub fn header(magic: [u8; 8]) -> [u8; HEADER_LEN] {
     let mut header = [0; HEADER_LEN];
     header[..8].copy_from_slice(&magic);
@@ -21,14 +21,14 @@ pub fn header(magic: [u8; 8]) -> [u8; HEADER_LEN] {
     header
 }
 
-/// What is wrong with a header.
+/// The reason why a file header is not accepted.
 #[derive(Debug, PartialEq, Eq)]
 pub enum BadHeader {
     Damaged(&'static str),
     Newer { found: u8 },
 }
 
-/// Whether `bytes` begin with a header for `magic` in a format that this agent reads.
+/// Checks that `bytes` begin with a header for `magic` in a format that this agent reads.
 pub fn check_header(bytes: &[u8], magic: [u8; 8]) -> Result<(), BadHeader> {
     let Some(header) = bytes.get(..HEADER_LEN) else {
         return Err(BadHeader::Damaged("the file is shorter than its header"));
@@ -45,7 +45,7 @@ pub fn check_header(bytes: &[u8], magic: [u8; 8]) -> Result<(), BadHeader> {
     }
 }
 
-/// `contents` as a frame.
+/// Encodes `contents` as a frame. Returns `None` if they are empty or too long.
 pub fn frame(contents: &[u8]) -> Option<Vec<u8>> {
     if contents.is_empty() || contents.len() > FRAME_MAX {
         return None;
@@ -60,20 +60,20 @@ pub fn frame(contents: &[u8]) -> Option<Vec<u8>> {
     Some(frame)
 }
 
-/// What stands at one place of a file.
+/// The result of reading a frame at one offset.
 #[derive(Debug, PartialEq, Eq)]
 pub enum At<'a> {
-    /// A whole frame; the next one begins at `next`.
+    /// A valid frame. The following one begins at `next`.
     Frame { contents: &'a [u8], next: usize },
     /// The end of the file.
     End,
-    /// The last write before a crash, which did not reach the disk as a whole.
+    /// The last write before a crash, which reached the disk only in part.
     Torn,
-    /// Something that was whole once.
+    /// A frame that was once complete, and has been damaged since.
     Damaged(&'static str),
 }
 
-/// Looks at byte `offset` of the file `bytes`.
+/// Reads the frame at `offset` of the file content `bytes`.
 pub fn look(bytes: &[u8], offset: usize) -> At<'_> {
     let rest = &bytes[offset.min(bytes.len())..];
     if rest.is_empty() {
@@ -85,8 +85,8 @@ pub fn look(bytes: &[u8], offset: usize) -> At<'_> {
             next: offset + FRAME_HEAD + contents.len(),
         },
         Err(flaw) => {
-            // A torn frame is the last one: what follows a bad frame and is good was written later, and so the bad
-            // one was durable.
+            // Only the last frame can be torn. A valid frame after a bad one was written later, so the bad one had been
+            // durable.
             if (1..rest.len()).any(|ahead| whole_frame(&rest[ahead..]).is_ok()) {
                 return At::Damaged("invalid record is followed by valid records");
             }
@@ -123,8 +123,8 @@ fn whole_frame(bytes: &[u8]) -> Result<&[u8], Flaw> {
     }
 }
 
-/// Whether a stretch of `rest` that lies within one sector of the disk is all zeros: the file had grown, and that
-/// sector had not been written yet.
+/// Returns whether the part of `rest` within any one disk sector is all zeros. The file had then grown before that
+/// sector was written.
 fn has_unwritten_sector(rest: &[u8], offset: usize) -> bool {
     let first = (SECTOR - offset % SECTOR).min(rest.len());
     let (head, tail) = rest.split_at(first);

@@ -1,4 +1,4 @@
-//! Raft's view of the log: everything in memory, and every change on its way to the disk.
+//! Implements openraft's log storage. The whole log is kept in memory, and every change is queued for the disk thread.
 
 use super::content::{self, LogContent};
 use super::directory::Directory;
@@ -20,11 +20,11 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// Reads what the directory holds, creates the log if it is missing and `may_create` allows it, and cuts off what
-    /// a crash has torn. Also gives the writer, which must be set to work, and the snapshot.
+    /// Loads the log and snapshot from the directory, and truncates a torn last record. Creates a missing log if
+    /// `may_create` is set. The returned worker must be spawned.
     ///
     /// # Errors
-    /// Something is damaged or missing, or cannot be read or written; each error says what to do.
+    /// Fails if a file is damaged or missing, or cannot be read or written. Each error includes a hint.
     pub fn open(
         mut directory: Box<dyn Directory>,
         may_create: bool,
@@ -77,7 +77,8 @@ impl LogStore {
             file.cut(sound as u64)
                 .map_err(failed("could not truncate an incomplete record in", &log))?;
         }
-        // The previous agent may have been killed between a write and its fsync. This agent acts on what it has read.
+        // The previous agent may have been killed between a write and its fsync. This agent acts on the data that it
+        // has read, so that data must be durable.
         file.sync().map_err(failed("could not fsync", &log))?;
 
         let content = Arc::new(Mutex::new(content));
@@ -100,28 +101,28 @@ impl LogStore {
         ))
     }
 
-    /// The way to the writer.
+    /// Returns the queue of the disk thread.
     #[must_use]
     pub fn jobs(&self) -> DiskJobs {
         self.jobs.clone()
     }
 
-    /// How the disk is doing.
+    /// Returns the health of the disk.
     #[must_use]
     pub fn health(&self) -> Arc<DiskHealth> {
         Arc::clone(&self.health)
     }
 
-    /// The log as it is now.
+    /// Returns a copy of the current log.
     #[must_use]
     pub fn content(&self) -> LogContent {
         lock(&self.content).clone()
     }
 
-    /// Waits until everything that [`LogStore::content`] shows is durable.
+    /// Waits until everything in [`LogStore::content`] is durable.
     ///
     /// # Errors
-    /// A write has failed, or the store is closed.
+    /// Fails if a write has failed or the store is closed.
     pub async fn flush(&self) -> io::Result<()> {
         self.jobs.flush().await
     }
@@ -152,7 +153,7 @@ impl<C: HouseTypes> RaftLogReader<C> for LogStore {
     }
 }
 
-/// `BTreeMap::range` panics on a range that ends before it begins; here that is only nothing.
+/// Detects empty and reversed ranges, because `BTreeMap::range` panics on a reversed one.
 fn is_empty(bounds: &(std::ops::Bound<u64>, std::ops::Bound<u64>)) -> bool {
     use std::ops::Bound::{Excluded, Included};
     match bounds {

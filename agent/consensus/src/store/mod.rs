@@ -1,20 +1,19 @@
-//! What a node keeps on disk: its votes and its log, and one snapshot of the replicated state.
+//! A node's durable Raft state: its vote, its log, and one snapshot of the replicated state.
 //!
-//! It must never forget what it has acknowledged, for a voter that forgets may elect two leaders. Therefore:
+//! A node must never lose what it has acknowledged, because a voter that forgets can elect two leaders. Therefore:
 //!
-//! * **S-1** One durable write is one frame: length, checksums, one [`Batch`](proto::peer::Batch). It is appended and
-//!   `fdatasync`ed before anything in it is acknowledged.
-//! * **S-2** A frame that a crash has torn can only be the last one, and is recognised by what a crash leaves behind:
-//!   the file ends inside it, or a disk sector of it was never written and reads as zeros. It is cut off, for nobody
-//!   was told of it.
-//! * **S-3** Every other damage makes the node refuse to start ([`OpenError::Damaged`]): what is damaged was
-//!   acknowledged. Its peers have it all, so the way back is to join them anew.
-//! * **S-4** After a failed write or `fdatasync` the store is dead until the agent restarts: the kernel may have
-//!   dropped the very pages whose writing failed, and would call a second `fdatasync` a success.
-//! * **S-5** Whole files are replaced by writing another, syncing it, renaming it and syncing the directory.
+//! * **S-1** Each durable write is one frame: a length, checksums and one [`Batch`](proto::peer::Batch). It is appended
+//!   and `fdatasync`ed before any of it is acknowledged.
+//! * **S-2** Only the last frame can be torn by a crash. It is recognized because the file ends inside it, or one of
+//!   its sectors was never written and reads as zeros. It is truncated, since it was never acknowledged.
+//! * **S-3** After any other damage the node refuses to start ([`OpenError::Damaged`]), because the damaged data was
+//!   acknowledged. Its peers have that data, so it recovers by rejoining as a new node.
+//! * **S-4** After a failed write or `fdatasync`, the store rejects all writes until the agent restarts. The kernel may
+//!   have dropped the failed pages, and would report a second `fdatasync` as successful.
+//! * **S-5** A whole file is replaced by writing a new one, syncing it, renaming it and syncing the directory.
 //! * **S-6** The commit index is durable before its entries are applied, so a restart never returns to an older state.
 //!
-//! All writing happens on one thread of its own, in order; nothing else in the agent waits for a disk because of it.
+//! All writes happen in order on one dedicated thread, so they block no other thread of the agent.
 
 mod content;
 mod directory;
@@ -33,16 +32,16 @@ use super::too_old::TooOld;
 use std::io;
 use std::path::PathBuf;
 
-/// The file of the log in the state directory.
+/// The name of the log file in the state directory.
 pub const LOG_FILE: &str = "raft.log";
-/// The file of the snapshot in the state directory.
+/// The name of the snapshot file in the state directory.
 pub const SNAPSHOT_FILE: &str = "raft.snapshot";
 
-/// How a node whose Raft state is unusable gets back into its cluster.
+/// The hint for returning a node with unusable Raft state to its cluster.
 pub const RECOVERY: &str = "stop the agent, move the state directory aside, and restart the agent; it rejoins under a new node \
      ID and copies the cluster state from its peers";
 
-/// Why the state directory cannot be used.
+/// The reason why the state directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("another agent ({holder}) is using state directory \"{}\"; stop that agent, or change \

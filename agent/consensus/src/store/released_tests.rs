@@ -27,7 +27,7 @@ fn json(bytes: &[u8]) -> Value {
     serde_json::from_slice(bytes).expect("JSON")
 }
 
-/// The commands in a log file, as they stand there.
+/// Returns the raw commands in a log file.
 fn commands(log: &[u8]) -> Vec<Vec<u8>> {
     let (mut found, mut offset) = (Vec::new(), HEADER_LEN);
     while let At::Frame { contents, next } = frame::look(log, offset) {

@@ -1,4 +1,4 @@
-//! The file of the one snapshot that a node keeps.
+//! The format of the snapshot file. A node keeps only one snapshot.
 
 use super::frame::{self, At, BadHeader, HEADER_LEN};
 use super::{OpenError, SNAPSHOT_FILE};
@@ -11,7 +11,7 @@ use std::io;
 
 const MAGIC: [u8; 8] = *b"pgctlsnp";
 
-/// The file's contents for `snapshot`.
+/// Encodes `snapshot` as the content of the file.
 pub(super) fn write(snapshot: &Snapshot) -> io::Result<Vec<u8>> {
     let message = wire::snapshot_out(snapshot).encode_to_vec();
     let frame = frame::frame(&message).ok_or_else(|| {
@@ -25,7 +25,7 @@ pub(super) fn write(snapshot: &Snapshot) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The snapshot in the file. The file was written as a whole, so whatever is wrong with it is damage.
+/// Decodes the file. It is replaced atomically and cannot be torn, so any defect is damage.
 pub(super) fn read(bytes: &[u8], path: &str) -> Result<Snapshot, OpenError> {
     let damaged = |offset: usize, why: String| OpenError::Damaged {
         path: path.to_owned(),

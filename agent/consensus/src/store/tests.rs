@@ -1,3 +1,5 @@
+//! Tests the Raft store with real files and with an in-memory directory that simulates crashes and I/O errors.
+
 use super::frame::HEADER_LEN;
 use super::*;
 use crate::StateMachine;
@@ -43,7 +45,7 @@ fn open_at(path: &Path) -> Result<(LogStore, Option<Snapshot>), OpenError> {
     Ok((store, snapshot))
 }
 
-/// The calls of [`RaftLogStorage`] with the types filled in.
+/// This and the following helpers call [`RaftLogStorage`] with its type parameter filled in.
 async fn append(store: &mut LogStore, entries: Vec<Entry>) -> Result<(), String> {
     RaftLogStorageExt::<RaftTypes>::blocking_append(store, entries)
         .await
@@ -192,18 +194,18 @@ fn snapshot_upto(last: LogId) -> Snapshot {
     }
 }
 
-/// A directory in memory. It can be told to fail, and it knows what would survive a crash.
+/// An in-memory directory that can inject a failure, and tracks which data would survive a crash.
 #[derive(Clone, Default)]
 struct Memory(Arc<Mutex<Files>>);
 
 #[derive(Default)]
 struct Files {
     files: BTreeMap<String, Vec<u8>>,
-    /// How much of the log was synced.
+    /// The synced length of the log.
     durable: usize,
-    /// Calls that change something, so far.
+    /// The number of modifying calls so far.
     calls: usize,
-    /// The call that fails; every later one too, as on a full disk.
+    /// The number of the one call that fails, and its error.
     fail_at: Option<(usize, io::ErrorKind)>,
 }
 
@@ -277,7 +279,7 @@ impl AppendFile for Memory {
         })
     }
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        // A failing write leaves half of it behind.
+        // A failing write leaves half of its bytes in the file.
         let next = self.calls() + 1;
         let half = self
             .0
@@ -313,7 +315,7 @@ impl Memory {
     }
 }
 
-/// A history of every kind of record, and the log's bytes and contents after each step.
+/// Writes every kind of record, and returns the log's bytes and content after each step.
 async fn history() -> Vec<(Vec<u8>, LogContent)> {
     let memory = Memory::default();
     let mut store = memory.open().expect("opens");
@@ -435,7 +437,8 @@ async fn append_next(store: &mut LogStore) -> Result<(), String> {
     append(store, vec![note(1, next)]).await
 }
 
-/// Runs a history of votes, entries, snapshots and purges with the call number `fail_at` failing, and says what was acknowledged.
+/// Writes votes, entries, snapshots and purges until a call fails. Returns the acknowledged content, and whether a call
+/// failed.
 async fn run_until_failure(memory: &Memory) -> (LogContent, bool) {
     let mut store = memory.open().expect("opens");
     let mut acknowledged = store.content();
@@ -469,7 +472,7 @@ async fn whichever_call_fails_the_store_dies_and_a_restart_finds_all_that_was_ac
     run_until_failure(&counting).await;
     let calls = counting.calls();
     assert!(calls > 60, "{calls}");
-    // The first two calls create and fsync the file: without them there is no store.
+    // The first two calls create and fsync the file, so the store cannot open if they fail.
     for fail_at in 3..=calls {
         for kind in [io::ErrorKind::StorageFull, io::ErrorKind::Other] {
             let memory = Memory::default();
@@ -501,7 +504,7 @@ async fn whichever_call_fails_the_store_dies_and_a_restart_finds_all_that_was_ac
 }
 
 impl Memory {
-    /// The process died and the machine lived on: what was written is there, synced or not.
+    /// Returns the files after a process crash without a reboot, in which unsynced writes survive.
     fn with_all(memory: &Memory) -> Memory {
         let files = memory.0.lock().expect("no panic").files.clone();
         Memory(Arc::new(Mutex::new(Files {

@@ -1,4 +1,4 @@
-//! The one writer: takes jobs in order, makes them durable, and only then says so.
+//! The store's single writer. It executes jobs in order, and reports each as complete only once it is durable.
 
 use super::content::{self, LogContent};
 use super::directory::{AppendFile, Directory};
@@ -15,20 +15,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
-/// Is told the outcome of a job.
+/// Receives the outcome of a job.
 pub(super) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// One thing to be made durable.
+/// A queued operation for the writer.
 pub struct Job(pub(super) Task);
 
 pub(super) enum Task {
     /// Append these records.
     Write { records: Vec<peer::Record>, done: Done },
-    /// Write the log anew, as it is in memory, which is shorter than what lies on disk.
+    /// Rewrite the log file from the log in memory, which is shorter after a purge.
     Compact { done: Done },
-    /// Keep this snapshot instead of an older one.
+    /// Store this snapshot in place of an older one.
     Snapshot { snapshot: Box<Snapshot>, done: Done },
-    /// Close the files and free the directory.
+    /// Close the files and unlock the directory.
     Close { done: Done },
 }
 
@@ -43,12 +43,12 @@ impl Task {
     }
 }
 
-/// Hands jobs to the writer.
+/// The sending side of the writer's queue.
 #[derive(Clone)]
 pub struct DiskJobs(mpsc::UnboundedSender<Job>);
 
 impl DiskJobs {
-    /// Queues a job; `done` is called even if the writer is gone.
+    /// Queues a job. Its callback is called even if the writer has exited.
     pub(super) fn send(&self, task: Task) {
         if let Err(mpsc::error::SendError(Job(task))) = self.0.send(Job(task)) {
             task.done()(Err(io::Error::other("the Raft store is closed")));
@@ -72,10 +72,10 @@ impl DiskJobs {
         self.perform(|done| Task::Write { records, done }).await
     }
 
-    /// Keeps `snapshot` on disk, unless a newer one is there.
+    /// Stores `snapshot` on disk, unless a newer one is there.
     ///
     /// # Errors
-    /// It could not be written; the store is dead.
+    /// Fails if the write fails, after which the store rejects all writes.
     pub async fn keep_snapshot(&self, snapshot: Snapshot) -> io::Result<()> {
         self.perform(|done| Task::Snapshot {
             snapshot: Box::new(snapshot),
@@ -84,14 +84,14 @@ impl DiskJobs {
         .await
     }
 
-    /// Writes out what is queued, closes the files and frees the directory. Later jobs fail.
+    /// Completes the queued jobs, closes the files and unlocks the directory. Later jobs fail.
     pub async fn close(&self) {
         // The only error is that the store is closed already.
         drop(self.perform(|done| Task::Close { done }).await);
     }
 }
 
-/// How the disk is doing; read by the supervisor.
+/// The disk's write latencies and failure state, which the supervisor reads.
 #[derive(Debug, Default)]
 pub struct DiskHealth(Mutex<DiskState>);
 
@@ -99,13 +99,13 @@ pub struct DiskHealth(Mutex<DiskState>);
 struct DiskState {
     busy_since: Option<Instant>,
     slowest: Duration,
-    /// How long the newest writes took, at most [`LogWrites::KEPT`], the newest last.
+    /// The durations of the last [`LogWrites::KEPT`] writes, oldest first.
     recent: VecDeque<Duration>,
     failure: Option<String>,
 }
 
 impl DiskHealth {
-    /// How long the write that is under way has been, and zero where none is.
+    /// Returns how long the current write has been running, or zero if there is none.
     #[must_use]
     pub fn pending(&self) -> Duration {
         self.lock()
@@ -114,19 +114,19 @@ impl DiskHealth {
             .unwrap_or_default()
     }
 
-    /// The slowest write since the last call.
+    /// Returns the duration of the slowest write since the last call.
     #[must_use]
     pub fn take_slowest(&self) -> Duration {
         std::mem::take(&mut self.lock().slowest)
     }
 
-    /// How long the newest writes took; `None` before the first.
+    /// Returns statistics of the recent writes, or `None` before the first.
     #[must_use]
     pub fn writes(&self) -> Option<LogWrites> {
         LogWrites::of(self.lock().recent.iter().copied())
     }
 
-    /// Why the store is dead, if it is.
+    /// Returns the error that has stopped the store, if any.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         self.lock().failure.clone()
@@ -153,18 +153,18 @@ impl DiskHealth {
     }
 }
 
-/// The writer. [`DiskWorker::spawn`] gives it a thread; a simulation calls [`DiskWorker::perform`] itself.
+/// The writer. [`DiskWorker::spawn`] runs it on a thread; a simulation calls [`DiskWorker::perform`] directly.
 pub struct DiskWorker {
     directory: Box<dyn Directory>,
     file: Box<dyn AppendFile>,
     content: Arc<Mutex<LogContent>>,
-    /// What the newest snapshot on disk covers.
+    /// The last entry that the snapshot on disk covers.
     snapshot: Option<LogId>,
     health: Arc<DiskHealth>,
     jobs: mpsc::UnboundedReceiver<Job>,
 }
 
-/// No more jobs than this go into one durable write.
+/// The maximum number of jobs in one durable write.
 const GROUP: usize = 256;
 
 impl DiskWorker {
@@ -189,10 +189,7 @@ impl DiskWorker {
         )
     }
 
-    /// Runs on a thread of its own until the store is closed or nobody is left to use it.
-    ///
-    /// # Errors
-    /// No thread can be made.
+    /// Runs the writer on its own thread, until the store is closed or all senders are dropped.
     pub fn spawn(mut self) -> io::Result<()> {
         let mut run = move || {
             while let Some(first) = self.jobs.blocking_recv() {
@@ -210,12 +207,12 @@ impl DiskWorker {
             .map(drop)
     }
 
-    /// Waits for the next job; `None` once nobody can send any more.
+    /// Waits for the next job. Returns `None` once all senders are dropped.
     pub async fn next(&mut self) -> Option<Job> {
         self.jobs.recv().await
     }
 
-    /// Performs `first`, and the jobs that are queued behind it. False once the store is closed.
+    /// Performs `first` and the jobs queued behind it. Returns `false` once the store is closed.
     pub fn perform(&mut self, first: Job) -> bool {
         let mut queue = vec![first.0];
         while queue.len() < GROUP
@@ -251,14 +248,14 @@ impl DiskWorker {
         true
     }
 
-    /// Nothing can be written any more, and another agent may have the directory.
+    /// Rejects further jobs, and drops the files so that another agent can lock the directory.
     fn close(&mut self) {
         self.jobs.close();
         self.directory = Box::new(Closed);
         self.file = Box::new(Closed);
     }
 
-    /// One durable write for everything that was gathered.
+    /// Writes all collected records with one fsync, and completes their jobs.
     fn flush(&mut self, records: &mut Vec<peer::Record>, waiting: &mut Vec<Done>) {
         if waiting.is_empty() {
             return;
@@ -279,7 +276,7 @@ impl DiskWorker {
         self.attempt(all, |worker| worker.append(records));
     }
 
-    /// Does `work` unless something has failed before; the first failure is the last thing the store does.
+    /// Runs `work` unless an earlier write has failed. The first failure stops the store permanently.
     fn attempt(&mut self, done: Done, work: impl FnOnce(&mut DiskWorker) -> io::Result<()>) {
         if let Some(failure) = self.health.failure() {
             done(Err(io::Error::other(failure)));
@@ -341,12 +338,12 @@ fn too_long(bytes: usize) -> io::Error {
     )
 }
 
-/// A poisoned lock means that a thread has panicked between two plain assignments, which cannot be.
+/// Locks the log. Poisoning is ignored, because the critical sections are plain assignments that cannot panic.
 pub(super) fn lock(content: &Mutex<LogContent>) -> MutexGuard<'_, LogContent> {
     content.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Stands for the files once they are closed.
+/// Replaces the directory and the log file after closing. Every operation fails.
 struct Closed;
 
 impl Closed {

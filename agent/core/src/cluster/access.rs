@@ -1,4 +1,4 @@
-//! Who was given access to the cluster, as far as it was told, and whose access was taken back.
+//! The record of issued and revoked user credentials. It includes only those that were reported to the cluster.
 
 use super::apply::{Applied, Outcome, conflict};
 use super::state::{ClusterState, Secrets};
@@ -6,14 +6,14 @@ use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Whoever proves to be somebody of these names is looked up here.
+/// The credentials known to the cluster, by name. Authenticated users are checked against this record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accesses {
-    /// By name, the newest of each.
+    /// The latest credential issued for each name.
     pub granted: BTreeMap<String, Granted>,
-    /// What was granted to that name until then counts no more.
+    /// Credentials issued for a name up to this time are revoked.
     pub revoked: BTreeMap<String, WallTime>,
-    /// When the newest invitation was made that a node of that name has used.
+    /// For each node name, the issue time of the latest invitation that was used.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub joined: BTreeMap<String, WallTime>,
 }
@@ -33,13 +33,13 @@ pub enum AccessChange {
         until: WallTime,
     },
     Revoked,
-    /// A node has used the invitation that was made then.
+    /// A node has used the invitation that was issued at `invited`.
     Joined {
         invited: WallTime,
     },
 }
 
-/// How many accesses are kept; the first to end go first.
+/// The maximum number of credentials recorded. Those that expire first are dropped first.
 const KEPT: usize = 500;
 
 impl Accesses {

@@ -1,3 +1,5 @@
+//! Applies committed commands to the replicated state.
+
 use super::numbers::number_after;
 use super::state::{HISTORY_KEPT, REQUESTS_KEPT};
 use super::{
@@ -11,27 +13,26 @@ use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// What an accepted command answers.
+/// The result of an accepted command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "kebab-case")]
 pub enum Applied {
-    /// Done.
     Done,
-    /// The state already was so.
+    /// The state already had the requested value.
     Unchanged,
-    /// A new member has this number.
+    /// The ID assigned to a new member.
     Member { node: NodeId },
     /// A new epoch was granted.
     Epoch { epoch: Epoch },
 }
 
-/// Why a command was refused; the state is as before.
+/// The reason why a command was rejected. The state is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejected {
-    /// It does not fit the state; the text says why, and what to do.
+    /// The command conflicts with the current state. The message gives the cause and a hint.
     #[error("{message}")]
     Conflict { id: String, message: String },
-    /// The promotion gate is shut.
+    /// A check of the promotion gate blocked the grant.
     #[error("promotion is blocked: {}", shut_gates(gates))]
     Gate { gates: Vec<Reason> },
 }
@@ -55,10 +56,10 @@ pub(super) fn conflict(id: &str, message: impl Into<String>) -> Rejected {
 pub(super) type Outcome = Result<Applied, Rejected>;
 
 impl ClusterState {
-    /// Carries out one committed command. A request that was seen before gets its first answer again.
+    /// Applies one committed command. A repeated request gets its original result again.
     ///
     /// # Errors
-    /// The reason why the command does not fit the state, which it then leaves as it was.
+    /// The command conflicts with the state, which is left unchanged.
     pub fn apply(&mut self, command: &Command) -> Outcome {
         let request = command.request().cloned();
         if let Some(id) = &request
@@ -82,8 +83,8 @@ impl ClusterState {
         outcome
     }
 
-    /// Takes over a membership of the Raft group, committed at log index `version`: one set of voters, or two while
-    /// the group is between them.
+    /// Applies the Raft membership committed at log index `version`: one voter set, or two during a joint
+    /// configuration.
     pub fn apply_voters(&mut self, version: u64, sets: &[BTreeSet<NodeId>]) {
         let lease_may_run = self.holder.is_some();
         self.voters.install(version, sets, lease_may_run);
@@ -269,7 +270,8 @@ impl ClusterState {
             ));
         }
         if self.creator.is_some() {
-            // A node that was chosen may have run initdb already: to choose another could make two databases.
+            // The node chosen earlier may already have run `initdb`, so choosing another could create two database
+            // clusters.
             return Ok(Applied::Unchanged);
         }
         self.creator = Some(node);
@@ -316,11 +318,12 @@ impl ClusterState {
             self.granted_at = position;
             self.promotion = None;
         }
-        // An accepted loss is that of what the new holder does not have. Its position proves what it has, and who has not come as far
-        // stands for none of it; the version before has no such proof.
+        // Accepting data loss gives up only what the new lease holder lacks. Its position proves which commits it has,
+        // and a node behind that position must not count for them, so the old rules stay. Feature level 0 has no such
+        // proof and drops them.
         let accepted = change.may_lose_bytes.is_some() && change.cause == Cause::ManualFailover;
         if (accepted && self.level == 0) || change.cause == Cause::Restore {
-            // The operator has written off what only the old set had.
+            // The operator has accepted the loss of commits that only the old set had.
             self.sync.clear();
         } else {
             self.sync.truncate(written);
@@ -349,7 +352,8 @@ impl ClusterState {
         Ok(Applied::Epoch { epoch })
     }
 
-    /// An order or a switchover ends with the epoch it was given for, whoever is the new holder.
+    /// Ends a pending switchover or manual failover, regardless of which node got the new epoch. A pledge repair
+    /// carries them over instead.
     fn end_orders(&mut self, change: &EpochChange) {
         if change.cause == Cause::PledgeRepair {
             if let Some(running) = &mut self.switchover {
@@ -394,7 +398,7 @@ impl ClusterState {
             ));
         }
         if self.promotion.is_some_and(|known| known.epoch == promotion.epoch) {
-            // A restarted agent opens the gate again; when it was opened first is what history asks.
+            // A restarted agent repeats this command. The history keeps the first time.
             return Ok(Applied::Unchanged);
         }
         self.promotion = Some(promotion);
@@ -458,7 +462,7 @@ impl ClusterState {
 }
 
 impl Command {
-    /// The client's id of the request, for commands that a person sends.
+    /// Returns the client's request ID, for commands that an operator sends.
     #[must_use]
     pub fn request(&self) -> Option<&RequestId> {
         match self {

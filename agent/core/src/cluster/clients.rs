@@ -1,22 +1,22 @@
-//! Whether the cluster's servers let clients in.
+//! Whether the cluster's servers accept client connections.
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState};
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 
-/// Who decides about a cluster's clients may be another cluster, whose word can be late. So each word has a number, and an older
-/// one is refused.
+/// Whether the cluster accepts clients. Another cluster may control this with messages that can be delayed, so each
+/// change has a sequence number, and older ones are rejected.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admission {
-    /// Counts the words.
+    /// The sequence number of the latest change.
     pub turn: u64,
-    /// Why nobody is let in; `None`: everybody is whom the access rules let in.
+    /// The reason why all clients are rejected; `None` if they are accepted, subject to `pg_hba.conf`.
     pub refused: Option<String>,
 }
 
 impl Admission {
-    /// What a cluster has of which nobody ever said anything: it is not written down.
+    /// Returns whether admission was never changed. That value is not serialized.
     #[must_use]
     pub fn is_usual(&self) -> bool {
         *self == Admission::default()

@@ -1,3 +1,5 @@
+//! The commands that are written to the Raft log.
+
 use super::{DutyChange, Member, Secrets, Settings, StonithProof, SyncRule};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
 use crate::pg::{Lsn, Position, SystemId, TimelineId};
@@ -6,82 +8,83 @@ use crate::view::FenceReceipt;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A change of the replicated state. Appended to only: an old log must stay readable.
+/// A change to the replicated state. Variants and fields may only be added, because old logs must stay readable.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub enum Command {
-    /// The first entry of a cluster.
+    /// Bootstraps the cluster. This is its first command.
     Found {
         cluster_id: String,
         name: String,
         members: BTreeMap<NodeId, Member>,
         settings: Box<Settings>,
         secrets: Secrets,
-        /// `sync_standbys` shall be `auto` as soon as every agent understands that.
+        /// Set `sync_standbys` to `auto` as soon as every agent supports it.
         #[serde(default, skip_serializing_if = "super::state::is_false")]
         auto_standbys: bool,
-        /// It lets no clients in until it is told to.
+        /// Reject clients until they are explicitly admitted.
         #[serde(default, skip_serializing_if = "super::state::is_false")]
         refuses_clients: bool,
-        /// No node makes a database: one is brought.
+        /// Skip `initdb`, because a data directory will be supplied.
         #[serde(default, skip_serializing_if = "super::state::is_false")]
         awaits_data: bool,
-        /// It is a copy of another cluster, and follows that one until it is told to take over.
+        /// Start as a standby cluster of this source cluster.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         follows: Option<super::OtherSite>,
     },
-    /// Gives a new member its number. It joins the Raft group afterwards.
+    /// Assigns a new member its ID. The member joins the Raft group afterward.
     AddMember {
         request: RequestId,
         member: Member,
         at: WallTime,
     },
-    /// Forgets a member. It has left the Raft group before.
+    /// Removes a member that has already left the Raft group.
     RemoveMember {
         request: RequestId,
         node: NodeId,
         at: WallTime,
     },
-    /// An agent tells under which addresses it is reached.
+    /// Updates the addresses at which an agent is reached.
     AnnounceMember {
         node: NodeId,
         member: Member,
     },
-    /// The holder renews by the newest membership.
+    /// Drops the old voter set, because the new one now supports the lease.
     VotersSettled {
         version: u64,
     },
-    /// Names the node that creates the database, or whose data the cluster takes over.
+    /// Chooses the node that runs `initdb`, or whose existing data directory the cluster adopts.
     ChooseCreator {
         node: NodeId,
         at: WallTime,
     },
-    /// The database exists.
+    /// Records the system identifier of the bootstrapped data directory.
     AdoptSystem {
         node: NodeId,
         system_id: SystemId,
         at: WallTime,
     },
-    /// Grants a new epoch: the only way to a new primary.
+    /// Grants a new epoch. This is the only way to get a new primary.
     ChangeEpoch(Box<EpochChange>),
-    /// The holder serves clients: a row of this epoch is acknowledged by the synchronous set.
+    /// Records that the lease holder accepts writes: the synchronous set has acknowledged a write of this epoch.
     OpenGate {
         epoch: Epoch,
         timeline: TimelineId,
         lsn: Lsn,
         at: WallTime,
     },
-    /// The first record of the walk to another synchronous set: from now on a failover must satisfy both.
+    /// Starts a change of the synchronous rule. From now on, a failover must satisfy both the old and the new rule.
     SyncBegin {
         rule: SyncRule,
         after: SyncRule,
         at: WallTime,
     },
-    /// The second: every commit acknowledged under an older rule is on `k` members of this one.
+    /// Completes a change of the synchronous rule: every commit acknowledged under an older rule is on `k` members of
+    /// this one.
     SyncDone {
         rule: SyncRule,
-        /// Of the change that it ends: the same set may be wanted again, and a late word about the first time says nothing of the second.
-        /// From level 2 on.
+        /// The number of the change being completed. The same set may be requested twice, and a delayed confirmation of
+        /// the first change must not complete the second. Requires feature level 2.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         walk: Option<u64>,
         at: WallTime,
@@ -90,7 +93,7 @@ pub enum Command {
         request: RequestId,
         settings: Box<Settings>,
         at: WallTime,
-        /// Who has asked for it; from level 2 on.
+        /// The user who requested the change. Requires feature level 2.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         by: String,
     },
@@ -98,7 +101,7 @@ pub enum Command {
         request: RequestId,
         reason: String,
         at: WallTime,
-        /// When it ends by itself; from level 2 on.
+        /// When the pause ends automatically. Requires feature level 2.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         until: Option<WallTime>,
     },
@@ -111,7 +114,7 @@ pub enum Command {
         node: NodeId,
         on: bool,
         at: WallTime,
-        /// When it ends by itself; from level 2 on.
+        /// When the maintenance ends automatically. Requires feature level 2.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         until: Option<WallTime>,
     },
@@ -120,7 +123,7 @@ pub enum Command {
         to: NodeId,
         at: WallTime,
     },
-    /// Checks and checkpoint are done: the old primary shall shut down.
+    /// Orders the old primary to shut down, after the checks and the checkpoint have completed.
     StopForSwitchover {
         request: RequestId,
         at: WallTime,
@@ -141,21 +144,21 @@ pub enum Command {
         why: String,
         at: WallTime,
     },
-    /// Something that an operator should find in the events later.
+    /// Records an event for operators.
     Note {
         kind: String,
         text: String,
         at: WallTime,
     },
-    /// Gives a member whose agent lost its state a fresh number under its old name. The old number has left the Raft
-    /// group before.
+    /// Assigns a new ID, under the same name, to a member whose agent lost its state. The old ID has already left the
+    /// Raft group.
     ReplaceMember {
         request: RequestId,
         old: NodeId,
         member: Member,
         at: WallTime,
     },
-    /// Keeps a node from holding the lease and from running its server, until it is unfenced.
+    /// Prevents a node from holding the lease and running its server until it is unfenced.
     FenceNode {
         request: RequestId,
         node: NodeId,
@@ -167,113 +170,118 @@ pub enum Command {
         node: NodeId,
         at: WallTime,
     },
-    /// The holder of an epoch was turned off. `request`: an operator's word for it, instead of a device's.
+    /// Records that an epoch's lease holder was powered off. `request` is set if an operator confirmed this instead of
+    /// a fence device.
     RecordStonith {
         request: Option<RequestId>,
         proof: Box<StonithProof>,
     },
-    /// Something happens to a rollout. `request`: an operator's.
+    /// Changes a rollout. `request` is set for an operator's command.
     Rollout {
         request: Option<RequestId>,
         act: Box<super::RolloutAct>,
         at: WallTime,
     },
-    /// Scheduled work is claimed, sealed, ended or given up.
+    /// Claims, seals, ends, requests or skips a scheduled job.
     Duty(Box<DutyChange>),
-    /// Something happens to a restore of the whole cluster. `request`: an operator's.
+    /// Changes an in-place restore. `request` is set for an operator's command.
     Restore {
         request: Option<RequestId>,
         act: Box<super::RestoreAct>,
         at: WallTime,
     },
-    /// Every agent of the cluster understands this feature level.
+    /// Records that every agent of the cluster supports this feature level.
     RaiseLevel {
         level: u64,
         at: WallTime,
-        /// The cluster was founded with `sync_standbys = auto`, which takes effect with this.
+        /// The cluster was bootstrapped with `sync_standbys = auto`, which takes effect now.
         #[serde(default, skip_serializing_if = "super::state::is_false")]
         auto_standbys: bool,
     },
-    /// The servers let clients in, or do not; from level 2 on.
+    /// Sets whether the servers accept clients. Requires feature level 2.
     AdmitClients {
         request: Option<RequestId>,
         wanted: super::Admission,
         at: WallTime,
     },
-    /// A switchover at a time to come, or none any more; from level 2 on.
+    /// Schedules a switchover, or clears the scheduled one. Requires feature level 2.
     PlanSwitchover {
         request: Option<RequestId>,
         planned: Option<super::PlannedSwitchover>,
-        /// Where none is planned any more; for people.
+        /// The reason for clearing the scheduled switchover, for display.
         why: String,
         at: WallTime,
     },
-    /// Servers are to be restarted, or that goes on. `request`: an operator's; from level 2 on.
+    /// Starts or advances a restart of servers. `request` is set for an operator's command. Requires feature level 2.
     Restart {
         request: Option<RequestId>,
         act: super::RestartAct,
         at: WallTime,
     },
-    /// Something happens to a major upgrade. `request`: an operator's; from level 2 on.
+    /// Changes a major upgrade. `request` is set for an operator's command. Requires feature level 2.
     Upgrade {
         request: Option<RequestId>,
         act: Box<super::UpgradeAct>,
         at: WallTime,
     },
-    /// An agent has to know the newest state: it does when it has applied this. `start`: the number of its start; from level 2 on.
+    /// Marks an agent's start in the log. Once the agent has applied this entry, its state includes all earlier grants.
+    /// `start` is its incarnation. Requires feature level 2.
     Present {
         node: NodeId,
         start: u64,
     },
-    /// Says what a member is for. `None` takes a tag back, and its file's word counts again; from level 2 on.
+    /// Sets a member's tags. `None` removes an override, so that the value in `node.toml` applies again. Requires
+    /// feature level 2.
     TagMember {
         request: RequestId,
         node: NodeId,
         tags: BTreeMap<String, Option<String>>,
         at: WallTime,
     },
-    /// Somebody was given access to the cluster, or has it no more; from level 2 on.
+    /// Records that a credential was issued, revoked or used. Requires feature level 2.
     ChangeAccess {
         request: RequestId,
         name: String,
         change: super::AccessChange,
         at: WallTime,
     },
-    /// Other passwords for the agents' roles in the databases; from level 2 on.
+    /// Changes the passwords of the agents' database roles. Requires feature level 2.
     ChangeSecrets {
         request: RequestId,
         secrets: Secrets,
         at: WallTime,
     },
-    /// The cluster follows another one, or does so no more. `request`: an operator's; from level 2 on.
+    /// Turns the cluster into a standby cluster, or promotes it. `request` is set for an operator's command. Requires
+    /// feature level 2.
     Site {
         request: Option<RequestId>,
         act: super::SiteAct,
         at: WallTime,
     },
-    /// An agent is about to pause PgBouncer databases, or has resumed them (`None`); from level 3 on.
+    /// An agent is about to pause PgBouncer databases, or has resumed them (`None`). Requires feature level 3.
     RecordPoolerPause {
         node: NodeId,
         pause: Option<super::PoolerPause>,
     },
-    /// An agent has resumed the pooler at `address`, which `owner` paused in the past `epoch`; from level 3 on.
+    /// An agent has resumed the pooler at `address`, which `owner` paused in the past `epoch`. Requires feature level
+    /// 3.
     RecordPoolerResume {
         owner: NodeId,
         epoch: Epoch,
         address: String,
     },
-    /// An operator cancels the switchover, unless its primary is already shutting down; from level 3 on.
+    /// Cancels the switchover, unless its primary is already shutting down. Requires feature level 3.
     CancelSwitchover {
         request: RequestId,
         at: WallTime,
     },
-    /// Changes a procedure of any kind. `request`: an operator's; from level 3 on.
+    /// Changes a procedure of any kind. `request` is set for an operator's command. Requires feature level 3.
     Procedure {
         request: Option<RequestId>,
         act: Box<super::ProcedureAct>,
         at: WallTime,
     },
-    /// The new cluster of a major upgrade takes over changes of the old one's state; from level 3 on.
+    /// Applies changes of the old cluster's state to the new cluster of a major upgrade. Requires feature level 3.
     Inherit {
         from: Box<super::Predecessor>,
         at: WallTime,
@@ -284,44 +292,45 @@ pub enum Command {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
-    /// The database was created or taken over.
+    /// Bootstrap: the data directory was initialized or adopted.
     Creation,
-    /// The database was taken over while its server went on; from level 2 on.
+    /// A running server was adopted without a restart. Requires feature level 2.
     Adoption,
-    /// The holder failed.
+    /// The lease holder failed.
     Failover,
-    /// An operator asked for another primary.
+    /// An operator requested a planned change of primary.
     Switchover,
-    /// An operator ordered a node to be promoted.
+    /// An operator requested a failover to a specific node.
     ManualFailover,
-    /// The same node again: its server failed and no other node can take over, or it comes back.
+    /// The same node gets a new epoch, because its server failed and no other node can take over, or because it has
+    /// returned.
     Renewal,
-    /// The same node goes on in a new epoch, without a stop, because a voter had pledged for one.
+    /// The same node continues in a new epoch without interruption, because a voter had already pledged to that epoch.
     PledgeRepair,
-    /// An operator committed a restore of the whole cluster to a point in time.
+    /// An operator committed an in-place restore.
     Restore,
 }
 
-/// A node's word that it supports no epoch below the one that is asked for, safe on its disk.
+/// A node's confirmation that it has durably pledged to the requested epoch.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Release {
-    /// The end of its durable WAL, read after its walreceiver had ended; `None` from a witness, and from a node whose
-    /// server does not run.
+    /// The node's end of durable WAL, read after its WAL receiver exited; `None` for a witness, or if the server is not
+    /// running.
     pub position: Option<Position>,
-    /// The position counts for nothing but as a proof that the node was never promoted in its epoch: the others that
-    /// have pledged keep every acknowledged commit without it, and it is not to be the next holder.
+    /// Use the position only as proof that the node was never promoted in its epoch. The other pledged nodes have every
+    /// acknowledged commit, and this node must not become the lease holder.
     #[serde(default)]
     pub left_out: bool,
-    /// The data directory that the position was read of.
+    /// The data directory from which the position was read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data: Option<DataId>,
-    /// The highest timeline number that is used there, whoever began that timeline: a grant reserves one that is higher.
+    /// The highest timeline number known on that node, granted or not. A grant reserves a higher one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest_timeline: Option<TimelineId>,
 }
 
 impl Release {
-    /// The word of a node whose durable WAL ends at `position`.
+    /// Creates the release of a node whose durable WAL ends at `position`.
     #[must_use]
     pub fn at(position: Option<Position>) -> Release {
         Release {
@@ -330,36 +339,37 @@ impl Release {
         }
     }
 
-    /// The position, unless it is left out.
+    /// Returns the position, unless it is excluded by `left_out`.
     #[must_use]
     pub fn counted(&self) -> Option<Position> {
         self.position.filter(|_| !self.left_out)
     }
 }
 
-/// In the place of a number of bytes: how much an operator accepted to lose could not be told.
+/// The byte count that stands for an accepted data loss of unknown size.
 pub const UNKNOWN_LOSS: u64 = u64::MAX;
 
-/// The grant of an epoch, with all that its gate looks at.
+/// The grant of an epoch, with the evidence that the promotion gate checks.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct EpochChange {
-    /// The epoch that ends: the grant is refused unless it is still the newest.
+    /// The epoch that ends. The grant is rejected unless it is still the current one.
     pub from: Epoch,
-    /// The new holder.
+    /// The new lease holder.
     pub to: NodeId,
     pub cause: Cause,
-    /// The rule of the coordinator that fired, and what it saw; for people.
+    /// The coordinator's reason for the grant, for display.
     pub why: String,
-    /// Who has pledged for the new epoch.
+    /// The nodes that have pledged to the new epoch.
     pub released: BTreeMap<NodeId, Release>,
-    /// The old holder's proof that its server has ended, if there is one.
+    /// The old lease holder's proof that its server has stopped, if any.
     pub receipt: Option<FenceReceipt>,
-    /// The rule for commits of the new epoch.
+    /// The synchronous rule of the new epoch.
     pub sync: SyncRule,
-    /// Acknowledged commits may be lost: the operator's order, or a lag within the bound of `async` mode.
+    /// Set if acknowledged commits may be lost, because an operator accepted it or the lag is within the limit of
+    /// `async` mode.
     pub may_lose_bytes: Option<u64>,
     pub at: WallTime,
-    /// What the coordinator's gate found; from level 1 on.
+    /// The result of the coordinator's promotion gate. Requires feature level 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub decided: Option<super::Decided>,
 }
@@ -405,7 +415,7 @@ macro_rules! with_time {
 }
 
 impl Command {
-    /// When the command was proposed; `None` for commands that record no event.
+    /// Returns when the command was proposed; `None` for commands that record no event.
     pub(super) fn time(&self) -> Option<WallTime> {
         match self {
             with_time!(at) => Some(*at),
@@ -421,7 +431,7 @@ impl Command {
         }
     }
 
-    /// The same command with its time filled in, for commands that the core made: it has no clock.
+    /// Sets the command's time. The core has no clock, so the caller must do this for commands that the core created.
     #[must_use]
     pub fn at(mut self, now: WallTime) -> Command {
         match &mut self {

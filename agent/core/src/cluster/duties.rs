@@ -1,7 +1,7 @@
-//! Work that recurs by a schedule and is done by one node at a time: who has claimed it, and how it ended.
+//! Scheduled jobs, each of which runs on one node at a time: their claims and their results.
 //!
-//! A claim is a compare-and-set in the replicated state. Whoever holds it *seals* it before the result counts for anybody,
-//! so that a node whose claim was taken over meanwhile throws its work away.
+//! A claim is a compare-and-set on the replicated state. The node must *seal* its claim before it publishes the result,
+//! so a node whose claim was reassigned meanwhile discards its work.
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind, Settings};
@@ -10,40 +10,40 @@ use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
-/// How many ended duties are kept.
+/// The number of finished runs that are retained.
 const RECORDS_KEPT: usize = 50;
 
-/// What is to be done.
+/// The kind of a scheduled job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DutyKind {
     /// A base backup into every repository.
     Backup,
-    /// A restore into scratch space, to see that it can be done.
+    /// A test restore into a temporary directory.
     Drill,
     /// Logical dumps into every repository.
     Dump,
-    /// What the repositories' retention lets go.
+    /// Removal of the objects that the repositories' retention policies no longer require.
     Expire,
-    /// A share of every repository is read.
+    /// Verification of a part of every repository.
     Verify,
 }
 
-/// One run, claimed by a node.
+/// A run of a job that a node has claimed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Duty {
     pub kind: DutyKind,
-    /// The name of what it makes.
+    /// The ID of the run and of its result, such as a backup.
     pub id: String,
     pub node: NodeId,
-    /// Of that node's agent: a later start knows nothing of the work.
+    /// The incarnation of the node's agent. A restarted agent does not continue the run.
     pub incarnation: u64,
-    /// The time of the schedule that it is for.
+    /// The scheduled time that this run belongs to.
     pub due: WallTime,
-    /// Counts from 1 for each due time.
+    /// The attempt number, from 1 for each due time.
     pub attempt: u32,
     pub claimed_at: WallTime,
-    /// The node has asked whether the claim is still its own, and was told so: its result counts.
+    /// Whether the node has confirmed that it still has the claim, and so may publish its result.
     #[serde(default)]
     pub sealed: bool,
 }
@@ -53,33 +53,33 @@ pub struct Duty {
 #[serde(rename_all = "kebab-case")]
 pub enum DutyOutcome {
     Done,
-    /// The node said so.
+    /// The node reported a failure.
     Failed,
-    /// The node was not heard of any more.
+    /// The node stopped reporting the run.
     Lost,
-    /// It was not begun, or not again.
+    /// The job was not started, or not retried.
     Skipped,
-    /// It was done, and what it found is not right. It is not tried again.
+    /// The job completed but found a problem. It is not retried.
     Alarm,
 }
 
-/// A run that has ended.
+/// A finished run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DutyRecord {
     pub kind: DutyKind,
-    /// Empty where none was begun.
+    /// Empty if no run was started.
     pub id: String,
-    /// Its name; empty where none was begun.
+    /// The node's name; empty if no run was started.
     pub node: String,
-    /// `None` for what an operator asked for.
+    /// `None` for a run that an operator started.
     pub due: Option<WallTime>,
     pub attempt: u32,
     pub began: WallTime,
     pub ended: WallTime,
     pub outcome: DutyOutcome,
-    /// For a person.
+    /// A message for operators.
     pub text: String,
-    /// Of a drill that came off: what it has restored.
+    /// The backups that a successful drill restored.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drilled: Vec<Drilled>,
     /// The interrupted backup that this run completed. The backup keeps that ID.
@@ -88,7 +88,7 @@ pub struct DutyRecord {
 }
 
 impl DutyRecord {
-    /// The ID under which the result is in the repository.
+    /// Returns the ID under which the result is stored in the repository.
     #[must_use]
     pub fn result_id(&self) -> &str {
         self.resumed.as_ref().unwrap_or(&self.id)
@@ -98,61 +98,61 @@ impl DutyRecord {
 /// A backup that a drill has restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drilled {
-    /// Where it was taken from, by the name in the configuration.
+    /// The configured name of the backup's repository.
     pub repository: String,
     /// `newest` or `older`.
     pub which: String,
     pub backup: String,
-    /// The newest commit that was in what came out, by the primary's clock.
+    /// The time of the latest recovered commit, by the primary's clock.
     pub reached: Option<WallTime>,
 }
 
-/// Something that is to be done beside the schedule.
+/// A request to run a job outside its schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DutyOrder {
-    /// It is due since then, and until it is done.
+    /// The time of the request. The job is due from then until it has completed.
     pub at: WallTime,
-    /// For a person.
+    /// The reason, for operators.
     pub why: String,
 }
 
-/// All of it.
+/// The replicated state of all scheduled jobs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Duties {
     pub running: BTreeMap<DutyKind, Duty>,
-    /// Since when the schedule is in force: what was due before is not made up for.
+    /// When each schedule took effect. Earlier due times are not caught up.
     pub since: BTreeMap<DutyKind, WallTime>,
-    /// Due times up to here have been seen to.
+    /// The latest due time that was completed or skipped.
     pub handled: BTreeMap<DutyKind, WallTime>,
     pub last_done: BTreeMap<DutyKind, DutyRecord>,
-    /// What is to be done beside the schedule.
+    /// Pending requests outside the schedule.
     #[serde(default)]
     pub ordered: BTreeMap<DutyKind, DutyOrder>,
-    /// The last ones that ended, oldest first.
+    /// The latest finished runs, oldest first.
     pub records: VecDeque<DutyRecord>,
 }
 
-/// A change of them.
+/// A change to the state of the scheduled jobs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "change", rename_all = "kebab-case")]
 pub enum DutyChange {
-    /// The coordinator gives it to a node.
+    /// The coordinator assigns a run to a node.
     Claim { duty: Duty },
-    /// The node is about to make its result count.
+    /// The node is about to publish its result.
     Seal {
         kind: DutyKind,
         id: String,
         node: NodeId,
     },
-    /// It ended; or an operator's own run did.
+    /// A claimed run, or one that an operator started, has ended.
     End { record: DutyRecord },
-    /// It is to be done as soon as can be.
+    /// Requests a run as soon as possible.
     Order {
         kind: DutyKind,
         why: String,
         at: WallTime,
     },
-    /// What was due is not done.
+    /// Skips a due time.
     Skip {
         kind: DutyKind,
         due: WallTime,
@@ -170,7 +170,7 @@ impl DutyKind {
         DutyKind::Verify,
     ];
 
-    /// As settings and events have it.
+    /// Returns the name used in settings and events.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -182,7 +182,7 @@ impl DutyKind {
         }
     }
 
-    /// Its schedule, in the operator's words.
+    /// Returns this job's schedule setting.
     #[must_use]
     pub fn schedule(self, settings: &Settings) -> &str {
         match self {
@@ -194,7 +194,7 @@ impl DutyKind {
         }
     }
 
-    /// Whether it reads and writes repositories alone: the role of its node's server is no matter then.
+    /// Returns whether the job accesses only repositories, so that the role of its node's server is irrelevant.
     #[must_use]
     pub fn needs_no_server(self) -> bool {
         matches!(self, DutyKind::Expire | DutyKind::Verify)
@@ -222,7 +222,7 @@ impl DutyChange {
 }
 
 impl Duties {
-    /// How many runs for this due time have ended.
+    /// Returns the number of finished attempts for this due time.
     #[must_use]
     pub fn attempts(&self, kind: DutyKind, due: WallTime) -> u32 {
         self.attempts_for(kind, due)
@@ -231,14 +231,15 @@ impl Duties {
             .unwrap_or(0)
     }
 
-    /// The runs for this due time that have ended, oldest first.
+    /// Returns the finished runs for this due time, oldest first.
     pub fn attempts_for(&self, kind: DutyKind, due: WallTime) -> impl Iterator<Item = &DutyRecord> {
         self.records
             .iter()
             .filter(move |record| record.kind == kind && record.due == Some(due))
     }
 
-    /// Whether what was due then has been seen to. A time that has not come yet is that of a clock that was wrong.
+    /// Returns whether this due time was completed or skipped. A recorded time in the future came from a wrong clock,
+    /// and is ignored.
     #[must_use]
     pub fn is_handled(&self, kind: DutyKind, due: WallTime, now: WallTime) -> bool {
         self.handled
@@ -286,7 +287,7 @@ impl ClusterState {
         }
     }
 
-    /// Has it done as soon as can be, unless that is ordered already.
+    /// Requests a run as soon as possible, unless one is already requested.
     pub(super) fn order_duty(&mut self, kind: DutyKind, why: &str, at: WallTime) -> Applied {
         if self.duties.ordered.contains_key(&kind) {
             return Applied::Unchanged;
@@ -373,7 +374,7 @@ impl ClusterState {
             && matches!(record.outcome, DutyOutcome::Done | DutyOutcome::Alarm)
         {
             self.duties.handled.insert(record.kind, due);
-            // One that began before the order is not what was ordered; one by hand may be less.
+            // A run that began before the request does not satisfy it. Neither does a manual run, which may cover less.
             let order = self.duties.ordered.get(&record.kind);
             if order.is_some_and(|order| record.began >= order.at) {
                 self.duties.ordered.remove(&record.kind);
@@ -432,7 +433,7 @@ impl ClusterState {
         }
     }
 
-    /// A schedule that was changed counts from now on.
+    /// Restarts each changed schedule from `at`.
     pub(super) fn reschedule(&mut self, before: &Settings, at: WallTime) {
         for kind in DutyKind::ALL {
             if kind.schedule(before) != kind.schedule(&self.settings) {

@@ -1,5 +1,5 @@
-//! Fences that are kept in the replicated state: a node that an operator keeps out, and the proof that a holder's
-//! machine was turned off by others (STONITH).
+//! Fences in the replicated state: manual fences of nodes, and proofs that a lease holder's machine was powered off
+//! (STONITH).
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, Release};
@@ -9,17 +9,17 @@ use crate::view::FenceReceipt;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Whether the machine of a holder whose lease ran out is turned off by the others.
+/// Whether the other nodes power off the machine of a lease holder whose lease has expired.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StonithMode {
-    /// Never: the lease alone keeps two writers apart.
+    /// Never. The lease alone prevents split brain.
     #[default]
     None,
-    /// It is tried beside the failover, which does not wait for it.
+    /// Power-off is attempted concurrently with the failover, which does not wait for it.
     BestEffort,
-    /// No epoch is granted away from a holder before its machine is proven to be off, or its own word says that its
-    /// server has ended.
+    /// No other node is granted an epoch until the lease holder's machine is proven to be off, or its agent confirms
+    /// that the server has stopped.
     Required,
 }
 
@@ -27,7 +27,7 @@ impl StonithMode {
     /// Every mode, weakest first.
     pub const ALL: [StonithMode; 3] = [StonithMode::None, StonithMode::BestEffort, StonithMode::Required];
 
-    /// The mode's name in settings and on the command line.
+    /// Returns the mode's name in settings and on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -38,37 +38,37 @@ impl StonithMode {
     }
 }
 
-/// The proof that a node's whole machine was off, after the lease of an epoch was over.
+/// Proof that a node's machine was powered off after its lease expired.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StonithProof {
-    /// The epoch whose holder was turned off.
+    /// The epoch whose lease holder was powered off.
     pub epoch: Epoch,
-    /// That holder.
+    /// The lease holder.
     pub node: NodeId,
-    /// The node whose agent did it, by name; or that an operator gave their word.
+    /// The name of the node that operated the device, or a note that an operator confirmed the power-off.
     pub by: String,
-    /// What ran: the device's program or URL, without secrets.
+    /// The fence device's program or URL, with secrets redacted.
     pub device: String,
-    /// Of the last program that ran; `None` for an HTTP call and for an operator's word.
+    /// The exit code of the last program run; `None` for an HTTP call or an operator's confirmation.
     pub exit_code: Option<i32>,
-    /// The end of what it printed, without secrets; at most 500 characters.
+    /// The last 500 characters, at most, of the device's output, with secrets redacted.
     pub output: String,
-    /// When it was begun.
+    /// When the power-off was started.
     pub began: WallTime,
-    /// When the device said that the machine is off.
+    /// When the device reported that the machine is off.
     pub at: WallTime,
 }
 
-/// An operator keeps a node from holding the lease, and its server from running.
+/// A fence set by an operator. The node can neither hold the lease nor run its server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandFence {
-    /// Why; for people.
+    /// The operator's reason.
     pub reason: String,
     pub since: WallTime,
 }
 
-/// The holder's own word that its server writes nothing more: its receipt, or its pledge with a position, which it gives
-/// only of a server that is in recovery or was shut down. Says which.
+/// Describes the lease holder's own proof that its server can no longer write, if there is one. That is its fence
+/// receipt, or a pledge with a position, which it gives only for a server that is in recovery or shut down.
 pub(crate) fn own_word(
     state: &ClusterState,
     receipt: Option<&FenceReceipt>,
@@ -90,7 +90,7 @@ pub(crate) fn own_word(
 }
 
 impl ClusterState {
-    /// The proof that the holder of the newest epoch was turned off, if there is one.
+    /// Returns the proof that the current epoch's lease holder was powered off, if any.
     #[must_use]
     pub fn holder_off(&self) -> Option<&StonithProof> {
         let record = self.history.back().filter(|record| record.epoch == self.epoch)?;
@@ -167,5 +167,4 @@ impl ClusterState {
     }
 }
 
-/// How many proofs are kept for one epoch.
 const PROOFS_KEPT: usize = 4;

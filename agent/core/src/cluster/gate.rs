@@ -1,8 +1,10 @@
-//! The promotion gate: the one place that says whether an epoch may be granted.
+//! The promotion gate: the only place that decides whether an epoch may be granted.
 //!
-//! The coordinator asks it before it proposes, and `pgctl explain` prints it. It looks at nothing but the replicated state and
-//! the grant itself. Where the state is of [level](super::FEATURE_LEVEL) 0, every node asks it again when it applies the
-//! grant, so for such a state its answers are those of the version that had no other level.
+//! The coordinator evaluates it before proposing a grant, and `pgctl explain` prints its result. It depends only on the
+//! replicated state and the grant itself.
+//!
+//! At [feature level](super::FEATURE_LEVEL) 0, every node evaluates it again when applying the grant. Its results at
+//! that level must therefore equal those of the release that has only level 0.
 
 mod messages;
 
@@ -18,7 +20,7 @@ use crate::units::Size;
 use messages::uncovered;
 use std::collections::BTreeSet;
 
-/// Every gate of the grant, open or shut. The grant is accepted if all are open.
+/// Evaluates every check for the grant. The grant is accepted if all of them pass.
 #[must_use]
 pub fn check(state: &ClusterState, change: &EpochChange) -> Vec<Reason> {
     let mut gates = vec![
@@ -41,7 +43,7 @@ pub fn check(state: &ClusterState, change: &EpochChange) -> Vec<Reason> {
     gates
 }
 
-/// Where `pg_upgrade` makes another version's cluster out of this one, only that one may serve.
+/// Blocks grants while `pg_upgrade` converts this cluster's files, because only the new cluster may serve them.
 fn no_upgrade_in_the_way(state: &ClusterState, change: &EpochChange) -> Option<Reason> {
     const ID: &str = "no-upgrade-in-the-way";
     if state.gave_its_files_away(change.to) {
@@ -63,7 +65,7 @@ fn no_upgrade_in_the_way(state: &ClusterState, change: &EpochChange) -> Option<R
     ))
 }
 
-/// Whose servers are standbys of another cluster has nobody promoted, until an operator says that it takes over.
+/// Blocks promotions in a standby cluster until an operator promotes the cluster.
 fn other_site_is_left(state: &ClusterState, change: &EpochChange) -> Option<Reason> {
     const ID: &str = "no-other-site-is-followed";
     let following = state.following.as_ref()?;
@@ -78,14 +80,13 @@ fn other_site_is_left(state: &ClusterState, change: &EpochChange) -> Option<Reas
     })
 }
 
-/// Whether every gate stands open.
 #[must_use]
 pub fn is_open(reasons: &[Reason]) -> bool {
     reasons.iter().all(|reason| reason.open)
 }
 
-/// The holder of the ending epoch goes on as the holder of the next: no other node could have written in between, so
-/// neither a fence nor a comparison of positions is needed.
+/// Returns whether the current lease holder also gets the next epoch. No other node can have written in between, so
+/// neither fencing nor a comparison of positions is needed.
 fn stays(state: &ClusterState, change: &EpochChange) -> bool {
     state.holder == Some(change.to) && matches!(change.cause, Cause::PledgeRepair | Cause::Renewal)
 }
@@ -103,7 +104,7 @@ fn names(state: &ClusterState, nodes: impl IntoIterator<Item = NodeId>) -> Strin
     }
 }
 
-/// The pledged nodes that told a position: the set `R` of `docs/safety.md`.
+/// Returns the pledged nodes that reported a position: the set `R` of `docs/safety.md`.
 #[must_use]
 pub fn pledged(change: &EpochChange) -> Pledged {
     change
@@ -114,8 +115,8 @@ pub fn pledged(change: &EpochChange) -> Pledged {
         .collect()
 }
 
-/// A server that was made writable by hand has WAL that nobody was granted to write, on a timeline whose number says
-/// nothing.
+/// Rejects positions on timelines that no grant reserved. A manually promoted server has such a timeline, and its
+/// number cannot be compared with granted ones.
 fn timelines_were_granted(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "timelines-were-granted";
     let positions = || {
@@ -178,8 +179,8 @@ fn automation_is_on(state: &ClusterState, change: &EpochChange) -> Reason {
     }
 }
 
-/// While the cluster is being restored nobody is promoted but the restored node, once the operator has said so, with
-/// what was inspected.
+/// During an in-place restore, only the restored node may be promoted: after the operator has committed the restore,
+/// and at the position that was inspected.
 fn no_restore_in_the_way(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "no-restore-in-the-way";
     let Some(running) = &state.restores.running else {
@@ -226,7 +227,7 @@ fn no_restore_in_the_way(state: &ClusterState, change: &EpochChange) -> Reason {
     )
 }
 
-/// After a restore the old line's positions are further, and count for nothing.
+/// After an in-place restore, positions in the old history are ahead of the restored one, but must not count.
 fn data_is_on_the_line(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "data-is-on-the-restored-line";
     let Some(line) = state.restores.line else {
@@ -358,7 +359,8 @@ fn old_holder_is_fenced(state: &ClusterState, change: &EpochChange) -> Reason {
     }
 }
 
-/// In `required` mode the end of a lease is not enough: it cannot cover a machine whose clocks were stopped from outside.
+/// In `required` mode an expired lease is not enough, because the lease cannot fence a machine that was frozen together
+/// with its clocks.
 fn old_holder_is_off(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "old-holder-is-off";
     let Some(holder) = state.holder else {
@@ -462,12 +464,12 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
     }
 }
 
-/// Why acknowledged commits may be lost with this grant; `None` if they may not.
+/// Returns why this grant may lose acknowledged commits, or `None` if it must not.
 fn accepted_loss(state: &ClusterState, change: &EpochChange) -> Option<String> {
     let bytes = change.may_lose_bytes?;
     if change.cause == Cause::ManualFailover {
         return Some(match bytes {
-            // These words are kept with the grant, and those of level 0 are the older version's.
+            // This text is stored with the grant, so at level 0 it must match the older release's.
             UNKNOWN_LOSS if state.level > 0 => "the operator accepted a loss of unknown size".to_owned(),
             _ => format!("the operator accepted the loss of up to {} of WAL", Size(bytes)),
         });
@@ -482,11 +484,11 @@ fn accepted_loss(state: &ClusterState, change: &EpochChange) -> Option<String> {
     })
 }
 
-/// The recorded rules that anything can have been written under.
+/// Returns the recorded rules under which a commit may have been acknowledged.
 ///
-/// An epoch's commits lie on the timeline that is reserved for it. A holder that has pledged to the next epoch while
-/// its WAL still ends on an earlier timeline was never promoted in its own and never will be, so the rules of that
-/// epoch bind nobody. Without this, a holder that cannot keep a lease would be the only one to be granted the next.
+/// An epoch's commits are on the timeline reserved for it. If its lease holder has pledged to the next epoch with a
+/// position on an earlier timeline, it was never promoted and never will be, so that epoch's rules are dropped.
+/// Otherwise, a node that cannot keep a lease would be the only one eligible for the next grant.
 #[must_use]
 pub fn written_under<'a>(state: &'a ClusterState, change: &EpochChange) -> &'a [SyncRule] {
     let never_promoted = state.promotion.is_none()
@@ -504,22 +506,24 @@ pub fn written_under<'a>(state: &'a ClusterState, change: &EpochChange) -> &'a [
     }
 }
 
-/// Where the holder of the ending epoch stands, if it tells so of the data that it was granted the epoch with.
+/// Returns the current lease holder's pledged position, if it is from the data directory with which the epoch was
+/// granted.
 fn holders_position(state: &ClusterState, change: &EpochChange) -> Option<Position> {
     let holder = state.holder?;
     let release = change.released.get(&holder)?;
     release.position.filter(|_| state.was_granted_with(release.data))
 }
 
-/// By names alone the holder of a later epoch stands for the commits of the earlier: its grant passed this gate, and nobody has
-/// acknowledged anything under the earlier rule since. From level 1 on its position does, whoever has reached it.
+/// At feature level 0, the lease holder of a later epoch covers the commits of earlier epochs: its grant passed this
+/// gate, and no commit was acknowledged under an earlier rule since. From level 1, any node that has reached that
+/// grant's position covers them instead.
 fn stood_for_by_a_later_holder(written: &[SyncRule], quorum: &Quorum, released: &Pledged) -> bool {
     written
         .iter()
         .any(|later| later.epoch > quorum.epoch && released.contains_key(&later.primary))
 }
 
-/// The furthest position among the pledged nodes, and who is there.
+/// Returns the most advanced position among the pledged nodes, and the nodes at that position.
 #[must_use]
 pub fn furthest(change: &EpochChange) -> Option<(Position, BTreeSet<NodeId>)> {
     let best = change.released.values().filter_map(Release::counted).max()?;

@@ -1,8 +1,8 @@
-//! The replicated state that the new cluster of a major upgrade takes over from the old one.
+//! The replicated state that the new cluster of a major upgrade inherits from the old one.
 //!
-//! The old cluster sends an [`Inheritance`] whenever it changes. The new cluster applies only what differs from the previous
-//! one, so a change made directly on the new cluster stays until the old cluster changes the same item. A rollback merges
-//! in the other direction.
+//! The old cluster sends an [`Inheritance`] whenever it changes. The new cluster applies only the differences from the
+//! previous one, so a change made directly on the new cluster stays until the old cluster changes the same item. A
+//! rollback merges in the other direction.
 
 use super::apply::{Outcome, conflict};
 use super::{
@@ -22,13 +22,14 @@ pub const ARCHIVE_PARAMETERS: [&str; 5] = [
     "restore_command",
 ];
 
-/// What operators have decided for a cluster. Nodes are identified by name, because each cluster numbers its own.
+/// The parts of a cluster's state that operators set. Nodes are identified by name, because each cluster assigns its
+/// own IDs.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Inheritance {
     settings: BTreeMap<String, String>,
     tags: BTreeMap<String, BTreeMap<String, String>>,
-    /// With the time at which the maintenance ends.
+    /// The nodes in maintenance, each with the time at which it ends.
     maintenance: BTreeMap<String, Option<WallTime>>,
     fenced: BTreeMap<String, HandFence>,
     pause: Option<Pause>,
@@ -50,11 +51,11 @@ struct ScheduledSwitchover {
     due: WallTime,
 }
 
-/// What the new cluster knows about the old one.
+/// The new cluster's copy of the old cluster's state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Predecessor {
-    /// Rises with every change in the old cluster, so that a lagging agent cannot undo one.
+    /// Increases with every change in the old cluster, so that a lagging agent cannot undo one.
     pub sequence: u64,
     pub inheritance: Inheritance,
     /// An earlier release started the upgrade, so the operator may have configured the new cluster. Only later changes
@@ -82,7 +83,8 @@ fn is_archive_parameter(key: &str) -> bool {
 }
 
 impl ClusterState {
-    /// What another cluster on the same nodes takes over. `serves` is whether that cluster has the clients.
+    /// Returns the state that another cluster on the same nodes inherits. `serves` is whether that cluster serves the
+    /// clients.
     #[must_use]
     pub fn inheritance(&self, serves: bool) -> Inheritance {
         // No `..` here: a new field must be assigned to one of these groups.
@@ -173,7 +175,8 @@ impl ClusterState {
         }
     }
 
-    /// What the new cluster of the current upgrade must know; `None` without one, or if some agents are too old.
+    /// Returns the state to send to the new cluster of the current upgrade; `None` without an upgrade, or if some
+    /// agents are too old.
     #[must_use]
     pub fn as_predecessor(&self) -> Option<Predecessor> {
         let upgrade = self

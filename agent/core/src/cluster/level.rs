@@ -1,4 +1,4 @@
-//! How clusters of two versions agree: the feature level, and grants whose gate is asked once.
+//! Compatibility between agent versions: the feature level, and grants that carry the result of their promotion gate.
 
 use super::apply::{Outcome, conflict};
 use super::{AUTO, Applied, Cause, ClusterState, Command, EpochChange, ProcedureAct, Rejected, gate};
@@ -18,17 +18,17 @@ use serde::{Deserialize, Serialize};
 /// * 4: a manual failover to the lease holder itself.
 pub const FEATURE_LEVEL: u64 = 4;
 
-/// What the coordinator's gate found, and in which state of the cluster.
+/// The result of the coordinator's promotion gate, and the revision of the state that it was based on.
 ///
-/// The gate is asked where the decision is made. What is committed is the decision, and it is accepted only if nothing that
-/// the gate looks at has changed since: so agents whose gates differ, as those of two versions may, come to one state.
+/// Only the coordinator evaluates the gate. The log entry carries this decision, and is accepted only if no input of
+/// the gate has changed since. Agents of different versions therefore reach the same state even if their gates differ.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decided {
     /// The state's [`revision`](ClusterState::revision).
     pub revision: u64,
-    /// The number that is reserved for the epoch's timeline.
+    /// The timeline number reserved for the epoch.
     pub timeline: TimelineId,
-    /// The gates that stood open, in words.
+    /// The checks that passed, as text.
     pub proof: Vec<String>,
     /// The steps before the grant, with their durations in milliseconds.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -36,13 +36,13 @@ pub struct Decided {
 }
 
 impl EpochChange {
-    /// Ready to be committed: with what its `gates` have found in `state`.
+    /// Prepares the grant for proposal by attaching the results of the checks, which were evaluated in `state`.
     #[must_use]
     pub fn decided_in(mut self, state: &ClusterState, gates: &[Reason]) -> EpochChange {
         if state.level == 0 {
             return self.without_new_fields();
         }
-        // Without a number that is left, its refusal says so.
+        // If no timeline number is left, `decided` stays empty and `apply` reports that error.
         self.decided = state.timeline_for(&self).ok().map(|timeline| Decided {
             revision: state.revision,
             timeline,
@@ -52,8 +52,8 @@ impl EpochChange {
         self
     }
 
-    /// Without what agents of level 0 do not know: they drop it when they pass an entry on, and one entry must be the same on
-    /// every node.
+    /// Clears the fields that level 0 agents do not know. They would drop them when replicating the entry, which must
+    /// be identical on every node.
     fn without_new_fields(mut self) -> EpochChange {
         for release in self.released.values_mut() {
             release.data = None;
@@ -74,7 +74,7 @@ fn in_words(gates: &[Reason]) -> Vec<String> {
 }
 
 impl ClusterState {
-    /// What has been decided about a grant, or why it is refused.
+    /// Returns the gate's decision for a grant, or the reason why the grant is rejected.
     pub(super) fn decision_on(&self, change: &EpochChange) -> Result<Decided, Rejected> {
         if self.level == 0 {
             let gates = gate::check(self, change);
@@ -145,7 +145,7 @@ impl ClusterState {
         Ok(Applied::Done)
     }
 
-    /// Notes that something has changed that the gate looks at.
+    /// Records that an input of the promotion gate has changed.
     pub(super) fn revise(&mut self) {
         if self.level > 0 {
             self.revision = self.revision.saturating_add(1);
@@ -154,7 +154,7 @@ impl ClusterState {
 }
 
 impl Command {
-    /// Whether the promotion gate looks at what it changes.
+    /// Returns whether this command can change an input of the promotion gate.
     pub(super) fn concerns_the_gate(&self) -> bool {
         if let Command::Procedure { act, .. } = self {
             return matches!(**act, ProcedureAct::Control { .. });
@@ -166,7 +166,7 @@ impl Command {
                 | Command::Rollout { .. }
                 | Command::AdmitClients { .. }
                 | Command::Upgrade { .. }
-                // Revises the state itself if it changes more than the health of the upgrade.
+                // `Inherit` increments the revision itself if it changes more than the upgrade's health.
                 | Command::Inherit { .. }
                 | Command::PlanSwitchover { .. }
                 | Command::Present { .. }

@@ -1,17 +1,17 @@
-//! Whose WAL counts: the timelines that grants have reserved, and what a position on them proves.
+//! The timelines that grants have reserved, and what a WAL position on them proves.
 //!
-//! Where a grant says that its holder stood at `F`, the holder had everything that was acknowledged before. Whoever stands at
-//! `F` or further has the same: on `F`'s own timeline it has all up to there; on a later one that a grant reserved, its WAL
-//! comes from a holder whose own grant has passed the gate. So a grant's position is a proof that later gates build on, whoever
-//! brings it, and it needs neither the holder nor its standbys.
+//! A grant at position `G` proves that its lease holder had every commit acknowledged earlier. So does any node at or
+//! beyond `G`: on the same timeline it has all WAL up to `G`, and on a later granted timeline its WAL comes from a
+//! lease holder whose own grant passed the promotion gate. Later gates can therefore rely on any node that has reached
+//! `G`, and need neither that lease holder nor its standbys.
 
 use super::{Cause, ClusterState, EpochRecord};
 use crate::ids::{DataId, Epoch, NodeId};
 use crate::pg::{ControlFile, ControlState, Position, TimelineId};
 
 impl ClusterState {
-    /// Whether what lies on `timeline` was written under a grant, or before the first. Numbers below the oldest grant that is
-    /// remembered are taken for that; they are behind everything that is.
+    /// Returns whether `timeline` was reserved by a grant, or predates the first grant. Numbers below the oldest
+    /// retained grant count as granted; they are behind all retained ones.
     #[must_use]
     pub fn was_granted(&self, timeline: TimelineId) -> bool {
         let on_this_line = self
@@ -22,9 +22,11 @@ impl ClusterState {
         known.next().is_none_or(|oldest| timeline <= oldest) || known.any(|granted| granted == timeline)
     }
 
-    /// Whether data that were written without a grant, up to `timeline`, can be told from the cluster's by the numbers of their
-    /// timelines, which is all that `pg_rewind` goes by. `last_good`: the last epoch on whose line they were seen; without it the
-    /// last number has to do.
+    /// Returns whether the timelines written without a grant, up to `timeline`, have numbers that no grant has.
+    /// `pg_rewind` compares timelines only by number.
+    ///
+    /// `last_good` is the last epoch in whose timeline history the data was seen. Without it, only `timeline` itself is
+    /// checked.
     #[must_use]
     pub fn numbers_tell_apart(&self, last_good: Option<Epoch>, timeline: TimelineId) -> bool {
         let good = last_good.and_then(|epoch| self.history.iter().find(|record| record.epoch == epoch));
@@ -35,10 +37,10 @@ impl ClusterState {
         !self.history.iter().any(|record| may_be_common(record.timeline))
     }
 
-    /// How much of the WAL up to `end` whoever stands at `here` lacks, bytes; `None` where that cannot be told.
+    /// Returns how many bytes of the WAL up to `end` a node at `here` lacks, or `None` if that is unknown.
     ///
-    /// Of a later timeline he has nothing, and of his own only what its next holder had when he was granted the next: a standby may have
-    /// received more from a primary that was left behind, and is as far from the end with it as without.
+    /// If the node is on an earlier timeline, its WAL counts only up to the next grant's position. It may have received
+    /// more from the old primary, but that WAL is not part of the history.
     #[must_use]
     pub fn lacks(&self, here: Position, end: Position) -> Option<u64> {
         if here >= end {
@@ -62,7 +64,7 @@ impl ClusterState {
         Some(end.lsn.bytes_since(shared))
     }
 
-    /// Whether whoever stands at `position` has every commit that was acknowledged under the rules of `epoch`.
+    /// Returns whether a node at `position` has every commit that was acknowledged under the rules of `epoch`.
     pub(super) fn has_all_of(&self, epoch: Epoch, position: Position) -> bool {
         let later = self.history.iter().filter(|record| record.epoch > epoch);
         later
@@ -71,16 +73,17 @@ impl ClusterState {
             .any(|floor| floor <= position)
     }
 
-    /// Whether `node` has lost WAL with which it received a grant after `epoch`. It may have acknowledged commits of
-    /// `epoch` in that WAL, so its pledge no longer proves anything about them.
+    /// Returns whether `node` has lost WAL with which it received a grant after `epoch`. It may have acknowledged
+    /// commits of `epoch` in that WAL, so its pledge no longer proves anything about them.
     pub(super) fn is_behind_its_grant(&self, node: NodeId, position: Position, epoch: Epoch) -> bool {
         self.history
             .iter()
             .any(|record| record.epoch > epoch && record.holder == node && Some(position) < record.position)
     }
 
-    /// Whether a grant accepted a loss that never came about: a later holder had more of the line before it. What was given up is
-    /// there again, and somebody may have read it.
+    /// Returns whether `grant` accepted a data loss that did not occur, because a later lease holder had more WAL of
+    /// the earlier timeline. The discarded commits exist again and a client may have read them, so that grant proves
+    /// nothing.
     fn was_taken_back(&self, grant: &EpochRecord) -> bool {
         let later = self.history.iter().filter(|record| record.epoch > grant.epoch);
         grant.may_have_lost_bytes.is_some()
@@ -89,8 +92,8 @@ impl ClusterState {
                 .any(|had| had.timeline < grant.timeline && Some(had) > grant.position)
     }
 
-    /// Whether the server of `node` was writable without a grant, by what its control file says of its last run: out of
-    /// recovery, on a timeline that is later than any that was reserved for this node, or that was reserved for nobody.
+    /// Returns whether the control file shows that the server of `node` was writable without a grant: it last ran out
+    /// of recovery, on a timeline that is later than any reserved for this node or that no grant reserved.
     #[must_use]
     pub fn wrote_without_a_grant(&self, node: NodeId, control: &ControlFile) -> bool {
         let was_writable = match control.state {
@@ -109,7 +112,8 @@ impl ClusterState {
         was_writable && !(granted(timeline) && self.was_granted(timeline))
     }
 
-    /// Whether `data`, found on the newest epoch's holder, is the data directory that it was granted the epoch with.
+    /// Returns whether `data`, reported by the current lease holder, is the data directory with which it was granted
+    /// the epoch.
     #[must_use]
     pub fn was_granted_with(&self, data: Option<DataId>) -> bool {
         let granted = self.sync.iter().rev().find(|rule| rule.epoch == self.epoch);

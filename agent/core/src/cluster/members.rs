@@ -1,4 +1,4 @@
-//! Who belongs to the cluster, and who is left out for a while.
+//! Membership changes and node maintenance.
 
 use super::apply::{Outcome, conflict};
 use super::numbers::number_after;
@@ -7,7 +7,7 @@ use crate::ids::NodeId;
 use crate::time::WallTime;
 
 impl Member {
-    /// Where its server is reached; `None` for a witness.
+    /// Returns the host and port of the member's server; `None` for a witness.
     #[must_use]
     pub fn server(&self) -> Option<(&str, u16)> {
         let (host, port) = self.postgres.rsplit_once(':')?;
@@ -50,8 +50,8 @@ impl ClusterState {
                 ),
             ));
         }
-        // A rule that names the node's data goes on counting those, wherever their node is: what they have acknowledged they
-        // alone stand for. A rule by names would take the word of whoever gets the name next.
+        // A rule that identifies data directories stays valid without the node, because only that data directory counts
+        // for its acknowledgments. A rule that identifies nodes by name would count the next node that gets the name.
         let by_name = |rule: &SyncRule| !rule.names_data() && rule.members.contains(&node);
         if self.sync.iter().any(by_name) {
             return Err(conflict(
@@ -116,12 +116,12 @@ impl ClusterState {
         }
         let fence = self.fenced.get(&old).cloned();
         let tags = self.tags.get(&old).cloned();
-        // Both halves, or neither.
+        // Work on a copy, so that the removal and the addition are atomic.
         let mut after = self.clone();
         after.remove_member(old, at)?;
         let added = after.add_member(member, at)?;
         if let Applied::Member { node } = &added {
-            // It is the same machine: losing its state must not set it free, nor change what it is for.
+            // It is the same machine, so losing its state must not lift its fence or change its tags.
             after.fenced.extend(fence.map(|fence| (*node, fence)));
             after.tags.extend(tags.map(|tags| (*node, tags)));
         }

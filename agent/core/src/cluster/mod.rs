@@ -1,12 +1,12 @@
-//! The replicated state: what the cluster has agreed on, the commands that change it, and how they do.
+//! The replicated state, the commands that change it, and the state machine that applies them.
 //!
 //! Invariants:
 //!
-//! * **I-1** `epoch` never falls, and rises by one with each accepted [`EpochChange`].
-//! * **I-2** an epoch has one holder; a timeline number is reserved for one epoch.
-//! * **I-3** `sync` lists every rule under which a commit may have been acknowledged and not yet be covered by a later
-//!   one; it is never empty once there was a holder.
-//! * **I-4** [`ClusterState::apply`] is total and deterministic: it accepts or rejects, and never panics.
+//! * **I-1** `epoch` never decreases, and increases by one with each accepted [`EpochChange`].
+//! * **I-2** An epoch has one lease holder, and a timeline number is reserved for only one epoch.
+//! * **I-3** `sync` lists every rule under which a commit may have been acknowledged that no later rule covers yet. It
+//!   is never empty after the first grant.
+//! * **I-4** [`ClusterState::apply`] is total and deterministic: it accepts or rejects every command, and never panics.
 
 mod access;
 mod apply;

@@ -1,11 +1,12 @@
-//! Numbers that only go up: those of members, and of timelines. A command may hold any number, and must stop nobody.
+//! Allocation of node IDs and timeline numbers, which only increase. A command can contain any number, so an overflow
+//! must be rejected instead of causing a panic.
 
 use super::apply::conflict;
 use super::{ClusterState, EpochChange, Rejected};
 use crate::ids::NodeId;
 use crate::pg::TimelineId;
 
-/// The number of the member after `node`.
+/// Returns the node ID that follows `node`.
 pub(super) fn number_after(node: NodeId) -> Result<u64, Rejected> {
     node.0.checked_add(1).ok_or_else(|| {
         conflict(
@@ -15,19 +16,25 @@ pub(super) fn number_after(node: NodeId) -> Result<u64, Rejected> {
     })
 }
 
-/// Between two grants some numbers stay free. PostgreSQL gives a server that somebody promotes by hand the lowest number above those that it
-/// knows, which is then one of them: no grant has it, nor will have it. So what was written there, and whoever followed that server, is told
-/// from the cluster's own. It holds for three such promotions in a row, each of a server that had followed the one before.
+/// The distance between granted timelines, which leaves three numbers unused.
+///
+/// PostgreSQL gives a manually promoted server the lowest number above those it knows, which is then one that no grant
+/// will ever reserve. The number alone therefore identifies that server's WAL and any standby that followed it. This
+/// holds for up to three consecutive manual promotions.
 const STEP: u32 = 4;
-/// How far a cluster that takes over from another one steps away from what that one may count up to by itself.
+/// The minimum number of timelines that a promoted standby cluster skips, to stay clear of those that its source
+/// cluster may reserve.
 const APART: u32 = 16 * STEP;
 
 impl ClusterState {
-    /// The other site knows nothing of the promotion here, and may have one of its own: the same number for both would have a server take
-    /// the WAL of one for that of the other. Two copies of one cluster may take over as well, and differ in their ids.
+    /// Returns the distance to the next granted timeline.
+    ///
+    /// The source cluster does not learn of a standby cluster's promotion, and may promote a server too. With the same
+    /// timeline number, servers would confuse the two histories. Two standby clusters may also be promoted, so the
+    /// distance depends on the cluster ID.
     fn step(&self) -> u32 {
         match self.following {
-            // An agent of level 0 takes the next one, and must come to the same number.
+            // Level 0 agents use the next number, and all agents must compute the same one.
             None if self.level == 0 => 1,
             None => STEP,
             Some(_) => {
@@ -40,10 +47,10 @@ impl ClusterState {
         }
     }
 
-    /// A number of its own for each promotion: two promotions from one timeline must never share one.
+    /// Reserves a timeline above every known one, so that no two promotions share a number.
     pub(super) fn timeline_after(&self, change: &EpochChange) -> Result<TimelineId, Rejected> {
         let told = change.released.values().filter_map(|release| release.position);
-        // An agent of level 0 does not know these.
+        // Level 0 agents do not know `newest_timeline`.
         let used = change
             .released
             .values()

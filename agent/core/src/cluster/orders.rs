@@ -1,4 +1,4 @@
-//! What operators ask for once: switchovers and failover orders.
+//! Requests for a switchover or a manual failover.
 
 use super::apply::{Outcome, conflict};
 use super::{

@@ -1,24 +1,23 @@
-//! The settings as they were, so that a change can be looked at, and taken back.
+//! The history of the cluster settings, so that a change can be reviewed and rolled back.
 
 use super::{ClusterState, Settings};
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 
-/// How many versions are kept.
 const KEPT: usize = 20;
 
 /// One version of the cluster's settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastSettings {
     pub settings: Settings,
-    /// Who made them so; empty where that was not written down.
+    /// The user who made the change; empty if that was not recorded.
     pub by: String,
-    /// `None`: before anybody kept versions.
+    /// `None` for the version from before the history was kept.
     pub at: Option<WallTime>,
 }
 
 impl ClusterState {
-    /// Keeps the settings that are in force now, and what they were `before`; tells what has changed.
+    /// Adds the current settings to the history, and returns a description of the changes since `before`.
     pub(super) fn keep_settings(&mut self, before: Settings, by: &str, at: WallTime) -> String {
         let changes = before.changes_to(&self.settings);
         let changes: Vec<String> = changes.iter().map(ToString::to_string).collect();

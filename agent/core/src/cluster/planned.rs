@@ -1,4 +1,4 @@
-//! A switchover at a time to come.
+//! Scheduled switchovers.
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind};
@@ -7,17 +7,18 @@ use crate::time::WallTime;
 use crate::units::utc;
 use serde::{Deserialize, Serialize};
 
-/// What an operator wants to happen then.
+/// A switchover that an operator has scheduled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedSwitchover {
     pub request: RequestId,
-    /// `None`: to whoever is the best by then.
+    /// `None` selects the best standby at that time.
     pub to: Option<NodeId>,
     pub due: WallTime,
 }
 
 impl PlannedSwitchover {
-    /// The id of the switchover that it becomes: its own was answered when it was planned.
+    /// Returns the request ID of the switchover itself. It must differ from `request`, whose result was recorded when
+    /// the switchover was scheduled.
     #[must_use]
     pub fn becomes(&self) -> RequestId {
         RequestId(format!("{}-due", self.request.0))
@@ -25,7 +26,7 @@ impl PlannedSwitchover {
 }
 
 impl ClusterState {
-    /// `None` takes back what was planned.
+    /// Schedules a switchover. `None` cancels the scheduled one.
     pub(super) fn plan_switchover(
         &mut self,
         planned: Option<&PlannedSwitchover>,

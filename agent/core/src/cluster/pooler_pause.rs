@@ -1,8 +1,8 @@
 //! The PgBouncer databases that agents have paused, and when they may be resumed.
 //!
-//! An agent records the databases before it pauses them, and deletes its record after it has resumed them. So a pause
-//! survives no crash, and no agent resumes a database that an operator paused. If the primary changes first, another
-//! agent resumes them and records that, so that nobody repeats it over a later pause.
+//! An agent records the databases before it pauses them, and deletes its record after it has resumed them. So a crash
+//! leaves no database paused, and no agent resumes a database that an operator paused. If the primary changes first,
+//! another agent resumes them and records that, so that no agent later undoes a newer pause.
 
 use super::apply::Outcome;
 use super::{Applied, ClusterState, SwitchoverPhase};
@@ -37,7 +37,7 @@ impl PoolerPause {
         }
     }
 
-    /// The databases of the pooler at `address`, unless another agent has resumed them.
+    /// Returns the databases of the pooler at `address`, unless another agent has resumed them.
     #[must_use]
     pub fn pending(&self, address: &str) -> Option<&BTreeSet<String>> {
         self.databases
@@ -68,7 +68,7 @@ impl ClusterState {
         }
     }
 
-    /// Whether a primary of this cluster accepts clients and is not about to stop.
+    /// Returns whether a primary of this cluster accepts clients and is not about to stop.
     #[must_use]
     pub fn accepts_clients(&self) -> bool {
         let stopping =
@@ -79,7 +79,7 @@ impl ClusterState {
             && !stopping
     }
 
-    /// The pauses that `node` must end: its own, and those of former primaries, which may be dead.
+    /// Returns the pauses that `node` must end: its own, and those of former primaries, which may be dead.
     pub fn pooler_pauses_for(&self, node: NodeId) -> impl Iterator<Item = (NodeId, &PoolerPause)> {
         let pauses = self.pooler_pauses.iter().map(|(owner, pause)| (*owner, pause));
         pauses.filter(move |(owner, pause)| *owner == node || pause.epoch < self.epoch)

@@ -1,12 +1,12 @@
-//! An agent shows itself after a start. Whoever has applied that entry knows everything that was committed before it: no epoch can have been
-//! granted to this node by then that its state does not have.
+//! The log entry that an agent commits after each start. Once the agent has applied it, it has applied all earlier
+//! entries, so its state includes every grant made to this node before the start.
 
 use super::apply::Outcome;
 use super::{Applied, ClusterState};
 use crate::ids::NodeId;
 
 impl ClusterState {
-    /// `start`: the number of the agent's start.
+    /// Records a start of the node's agent. `start` is its incarnation.
     pub(super) fn show(&mut self, node: NodeId, start: u64) -> Outcome {
         if !self.members.contains_key(&node) || self.present.get(&node) == Some(&start) {
             return Ok(Applied::Unchanged);

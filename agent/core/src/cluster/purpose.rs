@@ -1,7 +1,7 @@
-//! What a node is for, said by tags: those of its own file, and over them what an operator has set since.
+//! Node tags: those in `node.toml`, overridden by those that an operator has set in the replicated state.
 //!
-//! Nothing of this is needed for safety. Who may be promoted, and whose word a commit waits for, is chosen by it; the promotion gate and
-//! the replicated rules see to the rest.
+//! Tags select the nodes that may be promoted and that commits wait for. Safety does not depend on them; the promotion
+//! gate and the synchronous rules ensure it.
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind};
@@ -10,13 +10,13 @@ use crate::time::WallTime;
 use crate::units::Unit;
 use std::collections::BTreeMap;
 
-/// From this feature level on the agents go by tags; before, `noloadbalance` alone had a meaning.
+/// The feature level from which tags take effect. Below it, only `noloadbalance` does.
 const LEVEL: u64 = 2;
-/// So many tags, and so long ones, a node may have.
+/// The maximum number of tags per node.
 const TAGS_MAX: usize = 50;
 const TAG_BYTES_MAX: usize = 200;
 
-/// A tag that means something to the agents. All others are for health checks alone.
+/// A tag that affects the agents' decisions. Other tags only filter health checks.
 pub struct KnownTag {
     pub name: &'static str,
     pub allowed: &'static str,
@@ -106,12 +106,12 @@ fn milliseconds(text: &str) -> Option<u64> {
         "d" => 86_400_000,
         _ => return None,
     };
-    // `recovery_min_apply_delay` is a signed number of 32 bits.
+    // `recovery_min_apply_delay` is a signed 32-bit integer.
     number.checked_mul(unit).filter(|ms| i32::try_from(*ms).is_ok())
 }
 
 impl ClusterState {
-    /// A tag of `node` that the agents go by.
+    /// Returns the effective value of a tag; `None` if the feature level does not support tags yet.
     fn tag(&self, node: NodeId, name: &str) -> Option<&str> {
         if self.level < LEVEL {
             return None;
@@ -125,7 +125,7 @@ impl ClusterState {
         self.tag(node, name).and_then(truth)
     }
 
-    /// All tags of `node` as they count.
+    /// Returns all tags of `node`, with overrides applied.
     #[must_use]
     pub fn tags_of(&self, node: NodeId) -> BTreeMap<String, String> {
         let mut tags = self
@@ -137,7 +137,7 @@ impl ClusterState {
         tags
     }
 
-    /// Why a data node is not promoted by itself, if it is not.
+    /// Returns why a data node is excluded from automatic promotion, if it is.
     #[must_use]
     pub fn held_back(&self, node: NodeId) -> Option<&'static str> {
         let by_file = self.members.get(&node).is_some_and(|member| member.nofailover);
@@ -150,42 +150,42 @@ impl ClusterState {
         (self.delay_ms(node) > 0).then_some("is a delayed standby (tag \"delay\")")
     }
 
-    /// Whether `node` is a data node that may be promoted by itself.
+    /// Returns whether `node` is a data node that may be promoted automatically.
     #[must_use]
     pub fn may_take_over(&self, node: NodeId) -> bool {
         let member = self.members.get(&node);
         member.is_some_and(|member| member.kind == MemberKind::Data) && self.held_back(node).is_none()
     }
 
-    /// Of several that could be promoted, the highest is.
+    /// Returns the node's failover priority. Among eligible nodes, the one with the highest is promoted.
     #[must_use]
     pub fn priority(&self, node: NodeId) -> u32 {
         let given = self.tag(node, "failover_priority");
         given.and_then(|text| text.parse().ok()).unwrap_or(1)
     }
 
-    /// Whether commits may wait for it.
+    /// Returns whether `node` may be in the synchronous set.
     #[must_use]
     pub fn may_be_waited_for(&self, node: NodeId) -> bool {
         !self.says(node, "nosync").unwrap_or(false)
     }
 
-    /// Whether load balancers may send readers to it.
+    /// Returns whether load balancers may send readers to `node`.
     #[must_use]
     pub fn takes_readers(&self, node: NodeId) -> bool {
-        // This one has counted at every feature level.
+        // `noloadbalance` applies at every feature level.
         let set = self.tags.get(&node).and_then(|tags| tags.get("noloadbalance"));
         let told = set.or_else(|| self.members.get(&node)?.tags.get("noloadbalance"));
         !told.and_then(|text| truth(text)).unwrap_or(false) && self.delay_ms(node) == 0
     }
 
-    /// By how much it replays later than it could.
+    /// Returns the node's configured replay delay.
     #[must_use]
     pub fn delay_ms(&self, node: NodeId) -> u64 {
         self.tag(node, "delay").and_then(milliseconds).unwrap_or(0)
     }
 
-    /// Whether both are known to stand at different sites.
+    /// Returns whether both nodes have a `site` tag and the values differ.
     #[must_use]
     pub fn are_apart(&self, one: NodeId, other: NodeId) -> bool {
         match (self.tag(one, "site"), self.tag(other, "site")) {
@@ -194,7 +194,8 @@ impl ClusterState {
         }
     }
 
-    /// The standby that `node` shall stream from in the place of the primary; `None` also where that would lead in a circle.
+    /// Returns the standby that `node` should stream from instead of the primary; `None` if it has none, or if that
+    /// would form a cycle.
     #[must_use]
     pub fn streams_from(&self, node: NodeId) -> Option<NodeId> {
         let next = |node: NodeId| {
@@ -213,7 +214,7 @@ impl ClusterState {
         None
     }
 
-    /// Sets tags of a node; `None` leaves what its file says.
+    /// Sets tags of a node. `None` resets a tag to its value in `node.toml`.
     pub(super) fn tag_member(
         &mut self,
         node: NodeId,
@@ -336,7 +337,7 @@ mod tests {
         assert!(state.may_take_over(NodeId(2)));
         set(&mut state, 2, "nofailover", None).expect("fits");
         assert!(!state.may_take_over(NodeId(2)));
-        assert!(state.tags.is_empty(), "nothing is left of it");
+        assert!(state.tags.is_empty(), "no override remains");
     }
 
     #[test]
@@ -348,7 +349,7 @@ mod tests {
         state.level = 0;
         assert!(
             state.may_take_over(NodeId(3)),
-            "older agents do not know of it, and all must come to the same"
+            "older agents ignore the tag, and all agents must agree"
         );
     }
 
@@ -377,10 +378,10 @@ mod tests {
         ] {
             assert!(
                 set(&mut state, 1, name, Some(value)).is_err(),
-                "{name} = {value} was taken"
+                "{name} = {value} was accepted"
             );
         }
-        set(&mut state, 1, "rack", Some("b7")).expect("any other tag is free");
+        set(&mut state, 1, "rack", Some("b7")).expect("unknown tags accept any value");
         assert_eq!(state.tags_of(NodeId(1))["rack"], "b7");
     }
 }

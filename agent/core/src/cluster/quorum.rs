@@ -1,17 +1,17 @@
-//! Which sets of pledged data directories are bound to hold every acknowledged commit.
+//! Decides whether a set of pledged data directories must contain every acknowledged commit.
 //!
-//! A set of data directories that take no more WAL from a primary holds every commit that was acknowledged under a rule
-//! if the primary's own is one of them, or if they are so many that every group of `k` members meets them:
-//! `|R ∩ S| >= |S| - k + 1`. The same condition leaves fewer than `k` members that could still acknowledge.
+//! Let `R` be data directories that receive no more WAL from the primary. `R` contains every commit acknowledged under
+//! a rule `ANY k (S)` if it includes the primary's data directory, or if it intersects every group of `k` members: `|R
+//! ∩ S| >= |S| - k + 1`. The same condition leaves fewer than `k` members that could still acknowledge a commit.
 
 use super::SyncRule;
 use crate::ids::{DataId, Epoch, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The nodes that have pledged and told a position, each with the data directory that it told it of: the set `R`.
+/// The set `R`: the nodes that have pledged with a position, each with the data directory that the position is from.
 pub type Pledged = BTreeMap<NodeId, Option<DataId>>;
 
-/// A node's data directory, as a rule names it; without an id in a rule that goes by the node's name alone.
+/// A data directory as a rule identifies it. `data` is `None` in a rule that identifies nodes by name only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Replica {
     pub node: NodeId,
@@ -19,7 +19,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Whether it is this one that has pledged, and not another that took its place.
+    /// Returns whether this data directory has pledged, and not another one on the same node.
     #[must_use]
     pub fn is_in(self, pledged: &Pledged) -> bool {
         let found = pledged.get(&self.node);
@@ -27,11 +27,11 @@ impl Replica {
     }
 }
 
-/// What a commit may have been acknowledged by.
+/// The data directories that may have acknowledged a commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quorum {
     pub epoch: Epoch,
-    /// `None` where the rule names data, and not the primary's.
+    /// `None` if the rule identifies data directories but lacks the primary's.
     pub primary: Option<Replica>,
     pub k: u32,
     pub members: BTreeSet<Replica>,
@@ -54,11 +54,13 @@ impl Quorum {
         }
     }
 
-    /// Every quorum that a commit may have been acknowledged by while the `recorded` rules, oldest first, may be in force.
+    /// Returns every quorum that may have acknowledged a commit while the `recorded` rules (oldest first) may be in
+    /// effect.
     ///
-    /// While a server reads its configuration again, some of its walsenders go by the old rule and some by the new. Each
-    /// counts whoever counts itself in, but asks for its own number: so for a moment it may be the lower number, of the
-    /// members of both. One such quorum is added for each server that has more than one rule recorded.
+    /// During a configuration reload, some WAL senders use the old rule and some the new one. Each counts every sender
+    /// that considers itself synchronous, but requires its own `k`. For a moment, a commit may therefore need only the
+    /// lower `k`, from the members of both rules. One such mixed quorum is added for each primary with more than one
+    /// recorded rule.
     #[must_use]
     pub fn possible(recorded: &[SyncRule]) -> Vec<Quorum> {
         let mut quorums: Vec<Quorum> = recorded.iter().map(Quorum::of).collect();
@@ -74,7 +76,7 @@ impl Quorum {
         quorums
     }
 
-    /// Whether the pledged data directories are bound to hold every commit acknowledged by this quorum.
+    /// Returns whether the pledged data directories must contain every commit that this quorum acknowledged.
     #[must_use]
     pub fn covered_by(&self, pledged: &Pledged) -> bool {
         self.primary.is_some_and(|primary| primary.is_in(pledged))
@@ -82,13 +84,13 @@ impl Quorum {
             || self.shortfall(pledged) == Some(0)
     }
 
-    /// Where fewer are listed than have to acknowledge, every commit waits. A rule by names may list a node that was
-    /// counted under another one, so only those that name data say so.
+    /// Returns whether the rule has fewer than `k` members, so that every commit waits. This holds only for rules that
+    /// identify data directories: in a rule by names, a listed node may have been counted under another name.
     fn acknowledges_nothing(&self) -> bool {
         self.names_data && self.members.len() < self.needed()
     }
 
-    /// How many more members would have to pledge; `None` if no number of them would do.
+    /// Returns how many more members must pledge; `None` if no number of them is enough.
     #[must_use]
     pub fn shortfall(&self, pledged: &Pledged) -> Option<usize> {
         let k = self.needed();
@@ -186,7 +188,7 @@ mod tests {
         assert!(walk.iter().all(|rule| rule.quorum().covered_by(&pledged(&[3]))));
         assert!(
             !possible.iter().all(|quorum| quorum.covered_by(&pledged(&[3]))),
-            "a walsender that still asks for one may have counted node 5"
+            "a WAL sender that still requires one standby may have counted node 5"
         );
         assert!(possible.iter().all(|quorum| quorum.covered_by(&pledged(&[3, 5]))));
     }

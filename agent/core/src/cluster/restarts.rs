@@ -1,4 +1,4 @@
-//! Servers that an operator wants restarted, one after the other.
+//! Rolling restarts: servers are restarted one at a time at an operator's request.
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind, ProcedureKind, Switchover, SwitchoverPhase};
@@ -7,22 +7,22 @@ use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// An order that is under way, or has its time yet to come.
+/// A restart that is in progress or scheduled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartOrder {
     pub request: RequestId,
-    /// Who has not been restarted yet.
+    /// The nodes that have not been restarted yet.
     pub left: BTreeSet<NodeId>,
-    /// Who is being restarted. The next one waits until that one is back.
+    /// The node that is being restarted. The next one waits until it is back.
     pub turn: Option<NodeId>,
-    /// `None`: at once.
+    /// The scheduled time; `None` to start immediately.
     pub due: Option<WallTime>,
-    /// The primary is restarted where it is, and first; nobody can write for that moment. Otherwise it comes last, and another node
-    /// takes over.
+    /// Restart the primary first and without a switchover, which briefly interrupts writes. Otherwise it is restarted
+    /// last, after a switchover.
     pub in_place: bool,
 }
 
-/// How the last one ended.
+/// The result of the latest restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartOutcome {
     pub request: RequestId,
@@ -30,7 +30,7 @@ pub struct RestartOutcome {
     pub message: String,
 }
 
-/// What happens to an order.
+/// A change to a rolling restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartAct {
@@ -39,16 +39,16 @@ pub enum RestartAct {
         due: Option<WallTime>,
         in_place: bool,
     },
-    /// It is the turn of this node.
+    /// Starts the restart of this node.
     Begin { node: NodeId },
-    /// This node is back.
+    /// Records that this node is running again.
     Done { node: NodeId },
-    /// It is given up, with whoever was not restarted yet.
+    /// Aborts the restart. The remaining nodes are not restarted.
     End { why: String },
 }
 
 impl RestartOrder {
-    /// The id of the switchover with which a primary is restarted.
+    /// Returns the request ID of the switchover that restarts the primary.
     #[must_use]
     pub fn switchover(&self) -> RequestId {
         RequestId(format!("{}-primary", self.request.0))
@@ -94,7 +94,7 @@ impl ClusterState {
                 let stays = order.in_place && self.holder == Some(*node) && self.switchover.is_none();
                 let switchover = order.switchover();
                 if stays {
-                    // To itself: nobody else becomes the primary, and everything else is as in any other.
+                    // Switch over to the same node. Apart from the target, this is an ordinary switchover.
                     self.switchover = Some(Switchover {
                         request: switchover,
                         from: *node,
@@ -161,7 +161,7 @@ impl ClusterState {
         });
     }
 
-    /// A member that is gone is not waited for.
+    /// Removes a former member from the restart, so that it is not waited for.
     pub(super) fn forget_restart_of(&mut self, node: NodeId, at: WallTime) {
         let Some(order) = &mut self.restart else {
             return;

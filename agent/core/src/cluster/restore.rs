@@ -1,7 +1,7 @@
-//! The whole cluster goes back to a point in time, in place.
+//! The replicated state of an in-place restore (point-in-time recovery of the running cluster).
 //!
-//! What an operator asked for, and how far it has come. While it is under way nobody is promoted; its one grant
-//! ([`super::Cause::Restore`]) ends it.
+//! No node is promoted while a restore is in progress, except by the one grant that completes it
+//! ([`super::Cause::Restore`]).
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, EpochChange, MemberKind};
@@ -11,18 +11,18 @@ use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// How many ended ones are remembered: a node that was away for longer is copied anew.
+/// The number of finished restores that are retained. A node that missed more is reinitialized.
 const PAST_KEPT: usize = 50;
-/// The longest text that a node may tell, characters.
+/// The maximum length of a message from a node, in characters.
 const TEXT_MAX: usize = 2_000;
 
-/// How far to recover.
+/// The point at which recovery stops.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", content = "value", rename_all = "kebab-case")]
 pub enum RestorePoint {
-    /// To the end of the backup.
+    /// The end of the backup.
     Immediate,
-    /// ms since 1970.
+    /// Milliseconds since 1970.
     Time(i64),
     Lsn(crate::pg::Lsn),
     Xid(u64),
@@ -30,24 +30,24 @@ pub enum RestorePoint {
     Name(String),
 }
 
-/// Where an operator wants to be.
+/// The recovery target that an operator specified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreTarget {
     pub point: RestorePoint,
-    /// Stop just before it instead of just after it.
+    /// Stop just before the point instead of just after it.
     pub exclusive: bool,
-    /// Begin with this backup, instead of the newest before the point.
+    /// Start from this backup instead of the latest one before the point.
     pub backup: Option<String>,
-    /// Recover along this timeline, instead of the newest.
+    /// Recover along this timeline instead of the latest.
     pub timeline: Option<TimelineId>,
 }
 
 impl RestoreTarget {
-    /// Whether a server that stands at `from`, `reached`, can get here by replaying on. Where that cannot be told, the
-    /// backup is restored again.
+    /// Returns whether a server that stopped at the target `from`, at position `reached`, can reach this target by
+    /// continuing replay. If that is unknown, the backup must be restored again.
     #[must_use]
     pub fn is_ahead_of(&self, from: &RestoreTarget, reached: Position) -> bool {
-        // Whichever backup it began with, unless another one is asked for.
+        // The current backup is acceptable unless a different one is requested.
         if self.timeline != from.timeline || (self.backup.is_some() && self.backup != from.backup) {
             return false;
         }
@@ -59,63 +59,63 @@ impl RestoreTarget {
     }
 }
 
-/// A restore of the cluster that is under way.
+/// An in-place restore in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InPlaceRestore {
-    /// Of the request that began it; names what belongs to it on the node's disk.
+    /// The ID of the request that started the restore. It also names the restore's files on the node.
     pub id: RequestId,
-    /// The node that restores, and is the primary afterwards.
+    /// The node that restores the backup and then becomes the primary.
     pub node: NodeId,
     pub target: RestoreTarget,
-    /// One higher with each other target.
+    /// Incremented whenever the target changes.
     pub round: u32,
     pub phase: RestorePhase,
     pub since: WallTime,
-    /// The epoch that it ends.
+    /// The epoch that the restore ends.
     pub epoch: Epoch,
-    /// Where the restored server stands, once it has reached the target of this round.
+    /// The restored server's position, once it has reached this round's target.
     pub reached: Option<RestoreReached>,
-    /// What had been reached when this target was chosen: where the restored server may go on from.
+    /// The previous target and the position reached there, from which replay may continue.
     pub stepped_from: Option<(RestoreTarget, Position)>,
-    /// Why the last attempt of this round did not come off.
+    /// The error of this round's last attempt.
     pub trouble: Option<String>,
 }
 
-/// Where a restored server stands.
+/// The state of a restored server at its recovery target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreReached {
     pub position: Position,
-    /// The backup that it began with.
+    /// The backup that was restored.
     pub backup: String,
-    /// How long before `at` the last transaction that it replayed was committed, ms.
+    /// How long before `at` the last replayed transaction was committed.
     pub replay_age_ms: Option<u64>,
     pub at: WallTime,
 }
 
 impl RestoreReached {
-    /// When the last transaction that it replayed was committed, by the clock of the node.
+    /// Returns the commit time of the last replayed transaction, by the node's clock.
     #[must_use]
     pub fn last_commit(&self) -> Option<WallTime> {
         Some(WallTime(self.at.0.saturating_sub(self.replay_age_ms?)))
     }
 }
 
-/// How far it has come. Until the grant there is a way back.
+/// The phase of an in-place restore. It can be aborted until the grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestorePhase {
     /// The primary shuts down, and a majority of the voters pledges to the next epoch.
     Stopping,
-    /// The old data of the node are set aside, the backup is restored and recovered to the target.
+    /// The node sets its data directory aside, restores the backup and recovers to the target.
     Restoring,
-    /// The restored server can be read.
+    /// The restored server accepts read-only connections.
     Inspecting,
-    /// The operator has said yes: the node is granted the next epoch.
+    /// The operator has confirmed the restore, and the node is being granted the next epoch.
     Committing,
 }
 
 impl RestorePhase {
-    /// For people.
+    /// Returns the name for display.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -127,69 +127,70 @@ impl RestorePhase {
     }
 }
 
-/// One that has ended.
+/// A restore that has ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastRestore {
     pub id: RequestId,
     pub node: NodeId,
-    /// False: the old data count.
+    /// `false` if it was aborted, so that the old data is still valid.
     pub committed: bool,
     pub at: WallTime,
     pub message: String,
 }
 
-/// After a restore only data of its line count: older positions are further, and written off.
+/// The timeline history that a committed restore started. Only positions in it count: those of the old history are
+/// ahead, but were discarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredLine {
-    /// The epoch with which it began.
+    /// The first epoch after the restore.
     pub epoch: Epoch,
-    /// Who was granted it.
+    /// The node that was granted that epoch.
     pub node: NodeId,
-    /// Its timeline. What is on an earlier one is not on this line, but for the node's own data before its promotion.
+    /// That epoch's timeline. Positions on earlier ones do not count, except the node's own before its promotion.
     pub timeline: TimelineId,
-    /// Where the node's data ended at the grant.
+    /// The node's end of WAL at the grant.
     pub position: Position,
 }
 
-/// Restores of the whole cluster.
+/// The replicated state of in-place restores.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restores {
     pub running: Option<InPlaceRestore>,
-    /// The last ones, oldest first.
+    /// The latest finished restores, oldest first.
     pub past: Vec<PastRestore>,
-    /// The last one that was committed.
+    /// The timeline history of the latest committed restore.
     pub line: Option<RestoredLine>,
 }
 
-/// What happens to a restore.
+/// A change to an in-place restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "act", rename_all = "kebab-case")]
 pub enum RestoreAct {
-    /// An operator's: stops the cluster.
+    /// From an operator: starts a restore, which stops the cluster.
     Begin { node: NodeId, target: RestoreTarget },
-    /// The coordinator's: these have pledged to the next epoch, so no server of the old one can be writable.
+    /// From the coordinator: these voters have pledged to the next epoch, so no server of the old one can be writable.
     Stopped {
         id: RequestId,
         released: BTreeSet<NodeId>,
     },
-    /// The node's: the server stands at the target of that round.
+    /// From the node: the server has reached the target of `round`.
     Reached {
         id: RequestId,
         round: u32,
         reached: RestoreReached,
     },
-    /// The node's: an attempt did not come off. It is tried again.
+    /// From the node: an attempt failed, and will be retried.
     Trouble { id: RequestId, round: u32, why: String },
-    /// An operator's: another target.
+    /// From an operator: changes the target.
     Step { target: RestoreTarget },
-    /// An operator's: what is there at `round` becomes the cluster's.
+    /// From an operator: makes the data restored in `round` the cluster's data.
     Commit { round: u32 },
-    /// An operator's: everything as it was before.
+    /// From an operator: returns to the data from before the restore.
     Abort { why: String },
 }
 
 impl InPlaceRestore {
-    /// Whether the server that stands where the last target was goes on to this one, instead of being restored again.
+    /// Returns whether the server continues replay from the previous target, instead of being restored again.
     #[must_use]
     pub fn goes_on(&self) -> bool {
         let from = self.stepped_from.as_ref();
@@ -198,8 +199,8 @@ impl InPlaceRestore {
 }
 
 impl Restores {
-    /// Whether data that `node` told at `position` with its pledge count: after a restore was committed, the old line's do
-    /// not, however far they reach.
+    /// Returns whether a position that `node` pledged counts. After a committed restore, positions in the old history
+    /// do not, however far ahead they are.
     #[must_use]
     pub fn counts(&self, node: NodeId, position: Position) -> bool {
         self.line.is_none_or(|line| {
@@ -207,7 +208,7 @@ impl Restores {
         })
     }
 
-    /// How the restore `id` ended, if it has.
+    /// Returns whether the restore `id` was committed or aborted; `None` if it has not ended.
     #[must_use]
     pub fn ended(&self, id: &RequestId) -> Option<bool> {
         let past = self.past.iter().find(|past| past.id == *id)?;
@@ -449,7 +450,7 @@ impl ClusterState {
         past.drain(..past.len().saturating_sub(PAST_KEPT));
     }
 
-    /// What a grant means for restores. To be called once the new epoch is in the state.
+    /// Updates the restore state after a grant. Call it once the new epoch is in the state.
     pub(super) fn restore_after_grant(&mut self, change: &EpochChange) {
         if change.cause == super::Cause::Restore
             && let Some(running) = self.restores.running.take()
@@ -473,7 +474,7 @@ impl ClusterState {
             self.order_duty(super::DutyKind::Backup, why, change.at);
             return;
         }
-        // The operator has accepted the loss of what was restored.
+        // A grant on the old history means that the operator accepted the loss of the restored data.
         let told = change
             .released
             .get(&change.to)

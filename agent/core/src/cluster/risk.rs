@@ -1,41 +1,41 @@
+//! Estimates the data loss of a manual failover.
+
 use super::{ClusterState, Pledged, SyncMode};
 use crate::ids::NodeId;
 use crate::pg::Position;
 use crate::view::{ClusterView, Server};
 use std::time::Duration;
 
-/// A report older than this says nothing about who could pledge now.
+/// An older report does not show that its node could pledge now.
 const FRESH: Duration = Duration::from_secs(3);
 
-/// What promoting one node by order would lose, as far as can be told before it is done.
+/// An estimate of the data that promoting a given node would lose.
 ///
-/// The figures are estimates for a person to decide by. What is done in the end is up to the promotion gate, which
-/// counts pledges and not reports.
+/// The figures only inform the operator. The promotion gate makes the actual decision, from pledges instead of reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailoverRisk {
     /// The node that would be promoted.
     pub target: NodeId,
-    /// How far its durable WAL reached by its last report; `None` if it sent none, or its server does not answer.
+    /// The target's last reported end of durable WAL; `None` if it sent no report or its server does not respond.
     pub target_position: Option<Position>,
     /// How long ago the target last reported.
     pub target_age: Option<Duration>,
-    /// The furthest end of the primary's WAL that is known: by its own last report, or by what a standby received.
+    /// The primary's highest known end of WAL, from its own last report or from a standby's.
     pub primary_position: Option<Position>,
     /// How long ago the primary last reported.
     pub primary_age: Option<Duration>,
-    /// WAL that is known to exist and that the target does not have, bytes. `None`: it cannot be told, for want of one
-    /// of the two positions.
+    /// The bytes of known WAL that the target lacks; `None` if unknown.
     pub bytes: Option<u64>,
-    /// The longest span before now whose commits may be missing on the target. `None`: it cannot be told.
+    /// The longest period before now whose commits may be missing on the target; `None` if unknown.
     pub span: Option<Duration>,
-    /// The nodes that answer are bound to have every acknowledged commit, and the target is as far as any of them:
-    /// nothing acknowledged would be lost.
+    /// Whether no acknowledged commit would be lost: the responding nodes must contain them all, and none is ahead of
+    /// the target.
     pub acknowledged_is_safe: bool,
-    /// The target runs, answers and could be promoted.
+    /// Whether the target is a responding standby that could be promoted.
     pub target_ready: bool,
 }
 
-/// Works out what a failover to `target` would lose. `age` tells how old a node's report is.
+/// Estimates what a failover to `target` would lose. `age` returns the age of a node's report.
 #[must_use]
 pub fn failover_risk(
     state: &ClusterState,
@@ -48,7 +48,7 @@ pub fn failover_risk(
     let fresh = |node: NodeId| age(node).is_some_and(|age| age <= FRESH);
     let target_position = position(target);
     let primary_age = state.holder.and_then(&age);
-    // A standby may know more of the primary than the primary's last report, which died with it.
+    // A standby may have received WAL beyond the primary's last report.
     let primary_position = state.data_members().filter_map(|(node, _)| position(node)).max();
     let bytes = target_position
         .zip(primary_position)
@@ -78,7 +78,7 @@ pub fn failover_risk(
         _ => None,
     });
     let span = match bytes {
-        // The target has all that was heard of: only what the primary did since its last report can be missing.
+        // The target has all known WAL, so only commits since the primary's last report can be missing.
         Some(0) => primary_age,
         _ => replay_age
             .zip(age(target))
@@ -234,7 +234,7 @@ mod tests {
         })
     }
 
-    /// What was heard of nodes, each so many seconds ago.
+    /// Node reports, each with its age in seconds.
     struct Heard(Vec<(u64, NodeId, Server)>);
 
     impl Heard {
@@ -333,7 +333,7 @@ mod tests {
         held_back.maintenance.insert(N3);
         assert_eq!(choose(&held_back), Ok(N2));
         held_back.members.get_mut(&N2).expect("a member").nofailover = true;
-        let unfit = choose(&held_back).expect_err("nobody is left");
+        let unfit = choose(&held_back).expect_err("no standby is eligible");
         assert!(
             unfit.found.contains("\"n2\" is marked nofailover")
                 && unfit.found.contains("\"n3\" is in maintenance")

@@ -1,31 +1,32 @@
-//! A schema change that is carried out step by step: what of it is kept in the replicated state, and how it changes.
+//! The replicated state of rollouts: schema changes that are executed in resumable steps.
 //!
-//! The database knows which steps have had their effect (a row for each, in the transaction of the effect where there is
-//! one); here stands what is wanted, who tries, and what was last found.
+//! The database is the authority on which steps have taken effect. It has a progress row for each, written in the
+//! step's transaction if there is one. The replicated state holds the plan, the current attempt and the last known
+//! progress.
 
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
 use crate::units::Size;
 use serde::{Deserialize, Serialize};
 
-/// The most steps that a rollout may have.
+/// The maximum number of steps in a rollout.
 pub const ROLLOUT_STEPS_MAX: usize = 200;
-/// The most text that a rollout's plan may hold, bytes: it is part of every snapshot of the replicated state.
+/// The maximum total size of a plan's text. The plan is part of every snapshot of the replicated state.
 pub const ROLLOUT_BYTES_MAX: usize = 64 << 10;
-/// The longest message that is kept, characters.
+/// The maximum length of a stored message, in characters.
 pub(super) const MESSAGE_MAX: usize = 2_000;
-/// How many ended rollouts are remembered, without their steps.
+/// The number of finished rollouts that are retained, without their steps.
 pub(super) const PAST_KEPT: usize = 30;
 
-/// What agents of feature level 0 do not know is written only where it says something; they read past it.
+/// Fields that level 0 agents do not know are serialized only if they are set. Those agents ignore them.
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// What shall be done.
+/// The steps and limits of a rollout.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RolloutPlan {
-    /// For people: the names of the scripts.
+    /// The names of the scripts, for display.
     pub name: String,
     pub database: String,
     pub steps: Vec<RolloutStep>,
@@ -35,17 +36,18 @@ pub struct RolloutPlan {
     pub cancel_only: CancelOnly,
 }
 
-/// Whose sessions a rollout may cancel where it cancels those in its way. No name at all: anybody's who is not exempt.
+/// Restricts which blocking sessions a rollout may cancel. If both lists are empty, it may cancel any session that is
+/// not exempt.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CancelOnly {
-    /// As which they have logged in.
+    /// By login role.
     pub roles: Vec<String>,
     /// By `application_name`.
     pub applications: Vec<String>,
 }
 
 impl CancelOnly {
-    /// Whether a session is among them.
+    /// Returns whether a session may be canceled.
     #[must_use]
     pub fn allows(&self, role: &str, application: &str) -> bool {
         let anybody = self.roles.is_empty() && self.applications.is_empty();
@@ -55,18 +57,18 @@ impl CancelOnly {
     }
 }
 
-/// How far a rollout may go in what others feel.
+/// Limits on a rollout's impact on other sessions and on replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RolloutLimits {
-    /// How long a step may try to get its locks, seconds.
+    /// How long a step may try to acquire its locks, in seconds.
     pub lock_budget_s: u64,
-    /// Sessions that have held a lock in the way for at least so long are cancelled, seconds; 0: none ever is.
+    /// Cancel sessions that have held a conflicting lock for this many seconds; 0 never cancels.
     pub cancel_blockers_s: u64,
-    /// A backfill waits while a standby is further behind, bytes.
+    /// A backfill pauses while a standby lags by more than this.
     pub lag_bytes: u64,
-    /// A backfill waits while a standby's newest commit is older, or a slot or commit waits longer, milliseconds.
+    /// A backfill pauses while a standby's replay lag or a commit's wait exceeds this.
     pub lag_ms: u64,
-    /// How long one batch of a backfill shall take, milliseconds.
+    /// The target duration of one backfill batch.
     pub batch_ms: u64,
 }
 
@@ -82,46 +84,47 @@ impl Default for RolloutLimits {
     }
 }
 
-/// One part of a rollout, which happens wholly or can be taken up again.
+/// One step of a rollout. It is either atomic or resumable.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RolloutStep {
-    /// The statements; several are one transaction.
+    /// The statements. Several statements run in one transaction.
     pub sql: Vec<String>,
-    /// SET statements of the script that are in force.
+    /// The script's `SET` statements that apply to this step.
     #[serde(default)]
     pub settings: Vec<String>,
     pub class: StepClass,
-    /// The strongest lock on each relation, as far as it is known: the relation as SQL, and the mode as in `pg_locks`.
+    /// The strongest known lock on each relation: the relation's SQL name, and the mode as in `pg_locks`.
     #[serde(default)]
     pub locks: Vec<(String, String)>,
-    /// It waits for its locks without a limit, because waiting for them stops nobody.
+    /// Whether the step waits for its locks without a timeout, because its waiting blocks no other session.
     pub patient: bool,
-    /// What takes its effect back; empty where nothing does. Of a CREATE INDEX CONCURRENTLY it is known without.
+    /// The statements that revert the step; empty if there are none. `CREATE INDEX CONCURRENTLY` is reverted without
+    /// them.
     #[serde(default)]
     pub undo: Vec<String>,
-    /// The line of the script that it comes from.
+    /// The step's line in the script.
     #[serde(default)]
     pub line: u32,
-    /// So many steps before it are parts of the same statement of the script. If this one is refused they are taken back: the
-    /// statement itself would have changed nothing.
+    /// The number of preceding steps that belong to the same statement of the script. If this step is rejected they are
+    /// reverted, because the original statement would have changed nothing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub parts_before: u32,
 }
 
-/// How a step is taken up again when it is not known how far it came. Names are SQL.
+/// The kind of a step, which determines how it resumes after an interruption. Names are in SQL syntax.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "kebab-case")]
 pub enum StepClass {
-    /// One transaction, with the row that proves it.
+    /// One transaction, which also writes the progress row.
     #[default]
     Transaction,
-    /// CREATE INDEX CONCURRENTLY; `definition` is what follows the table's name.
+    /// `CREATE INDEX CONCURRENTLY`. `definition` is the text after the table name.
     CreateIndex {
         table: String,
         index: String,
         unique: bool,
         definition: String,
-        /// Nothing is to be done where the table is gone when its turn comes.
+        /// Skip the step if the table no longer exists.
         #[serde(default)]
         if_exists: bool,
     },
@@ -134,26 +137,26 @@ pub enum StepClass {
     /// UPDATE in batches along the primary key.
     Backfill {
         table: String,
-        /// What stands behind SET.
+        /// The `SET` clause.
         set: String,
-        /// What stands behind WHERE; empty for all rows.
+        /// The `WHERE` condition; empty for all rows.
         filter: String,
     },
-    /// Not possible in a transaction, and harmless to repeat: VACUUM.
+    /// A statement that cannot run in a transaction and is safe to repeat, such as `VACUUM`.
     Outside,
 }
 
-/// Where a rollout stands.
+/// The phase of a rollout.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RolloutPhase {
     #[default]
     Running,
-    /// By an operator; what was begun is finished first, where it cannot be interrupted without a trace.
+    /// Paused by an operator. A running step that cannot be interrupted cleanly finishes first.
     Paused,
-    /// A step was refused by the server. `resume` tries it again.
+    /// The server rejected a step. `resume` retries it.
     Failed,
-    /// What was begun is cleaned up; with `undo`, what was done is undone.
+    /// The interrupted step is being cleaned up. With `undo`, the completed steps are reverted too.
     Aborting {
         undo: bool,
     },
@@ -162,13 +165,12 @@ pub enum RolloutPhase {
 }
 
 impl RolloutPhase {
-    /// Whether nothing more will be done.
+    /// Returns whether the phase is final.
     #[must_use]
     pub fn ended(self) -> bool {
         matches!(self, RolloutPhase::Done | RolloutPhase::Aborted)
     }
 
-    /// The phase's name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -182,56 +184,56 @@ impl RolloutPhase {
     }
 }
 
-/// A rollout as it stands.
+/// The state of a rollout.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// The request that began it.
+    /// The request that started the rollout.
     pub id: RequestId,
     pub plan: RolloutPlan,
     pub phase: RolloutPhase,
-    /// What is known of each step that is done, in order; the next step is the first that is not.
+    /// The reports of the completed steps, in order.
     pub done: Vec<StepReport>,
-    /// Somebody may have begun the next step.
+    /// Set if an executor may have started the next step.
     pub intent: Option<StepIntent>,
-    /// The epoch under which the rows of the steps that are done were last found in the database.
+    /// The epoch in which the progress rows of the completed steps were last found in the database.
     pub verified: Epoch,
-    /// Why it stands where it stands.
+    /// The reason for the current phase.
     pub message: String,
     pub since: WallTime,
     pub ended: Option<WallTime>,
-    /// Of the schema, when it was done.
+    /// The schema's fingerprint at completion.
     pub fingerprint: String,
-    /// What a step that was aborted half way had changed, and nothing takes back; for people.
+    /// A description of the changes of an aborted step that could not be reverted.
     #[serde(default)]
     pub left: String,
 }
 
-/// A step was begun, and may have had its effect.
+/// Records that a step was started, and so may have taken effect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepIntent {
     pub step: u32,
     pub epoch: Epoch,
     pub node: NodeId,
-    /// How often it was begun, this time included.
+    /// The number of attempts, including this one.
     pub attempt: u32,
 }
 
-/// What a step cost.
+/// The measurements of a completed step.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepReport {
-    /// Under which epoch its effect was seen.
+    /// The epoch in which the step's effect was observed.
     pub epoch: Epoch,
-    /// Of the last attempt, milliseconds.
+    /// The duration of the last attempt.
     pub took_ms: u64,
-    /// The longest that another session was seen to wait for it, milliseconds.
+    /// The longest time that another session was observed waiting for the step.
     pub stall_ms: u64,
-    /// How long it waited for or held locks that stop others, at most, milliseconds: nobody can have waited longer.
+    /// The longest time that the step waited for or held blocking locks. This is an upper bound for any session's wait.
     pub held_ms: u64,
-    /// How often it asked for its locks.
+    /// The number of attempts to acquire the locks.
     pub tries: u32,
-    /// Rows that a backfill has changed.
+    /// The number of rows that a backfill updated.
     pub rows: u64,
-    /// What else was found; for people.
+    /// Additional information for display.
     pub note: String,
 }
 
@@ -251,17 +253,18 @@ pub struct PastRollout {
     pub fingerprint: String,
 }
 
-/// The rollouts of a cluster: one at a time.
+/// The rollouts of a cluster. Only one runs at a time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollouts {
-    /// The one under way, or the last one: its steps are kept until the next begins, so that they can be repeated if a
-    /// failover has lost them.
+    /// The running or latest rollout. Its steps are kept until the next one starts, so that they can be repeated if a
+    /// failover loses them.
     pub current: Option<Rollout>,
-    /// Those before it, oldest first.
+    /// Earlier rollouts, oldest first.
     pub past: std::collections::VecDeque<PastRollout>,
 }
 
-/// What happens to a rollout. Those that carry an epoch come from its holder, and count only while it is the newest.
+/// A change to a rollout. Variants with an epoch come from that epoch's lease holder, and are accepted only while it is
+/// the current epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "act", rename_all = "kebab-case")]
 pub enum RolloutAct {
@@ -278,40 +281,41 @@ pub enum RolloutAct {
         id: RequestId,
         undo: bool,
     },
-    /// The step is about to be begun.
+    /// The step is about to start.
     Intend {
         id: RequestId,
         step: u32,
         epoch: Epoch,
         node: NodeId,
     },
-    /// Its effect is committed and safe on the synchronous set.
+    /// The step is committed, and acknowledged by the synchronous set.
     Done {
         id: RequestId,
         step: u32,
         epoch: Epoch,
         report: StepReport,
     },
-    /// The server refused it.
+    /// The server rejected the step.
     Failed {
         id: RequestId,
         step: u32,
         epoch: Epoch,
         why: String,
-        /// Something of it may be there all the same.
+        /// Whether the step may have partly taken effect.
         #[serde(default)]
         begun: bool,
     },
-    /// All steps that are done were looked for after a change of the epoch; `kept` of them are there.
+    /// The progress rows were checked after an epoch change, and the first `kept` steps are present.
     Verified {
         id: RequestId,
         epoch: Epoch,
         kept: u32,
-        /// The others were taken back because a part of their statement was refused; else a failover has lost them.
+        /// Whether the other steps were reverted because a part of their statement was rejected. Otherwise a failover
+        /// lost them.
         #[serde(default, skip_serializing_if = "is_default")]
         taken_back: bool,
     },
-    /// What an aborted step had begun is removed, as far as that is possible: `left` says what is not.
+    /// The leftovers of an aborted step were removed. `left` describes any that could not be.
     Cleaned {
         id: RequestId,
         step: u32,
@@ -319,7 +323,7 @@ pub enum RolloutAct {
         #[serde(default)]
         left: String,
     },
-    /// The effect of the last step that was done is taken back.
+    /// The last completed step was reverted.
     Undone {
         id: RequestId,
         step: u32,
@@ -338,7 +342,7 @@ pub enum RolloutAct {
 }
 
 impl RolloutPlan {
-    /// Why it cannot be kept in the replicated state.
+    /// Returns why the plan cannot be stored in the replicated state: it is empty or too large.
     pub(super) fn too_large(&self) -> Option<String> {
         if self.steps.is_empty() {
             return Some("the script contains no statements".to_owned());
@@ -384,13 +388,12 @@ impl RolloutPlan {
 }
 
 impl RolloutStep {
-    /// Whether its effect can be taken back.
     #[must_use]
     pub fn can_be_undone(&self) -> bool {
         !self.undo.is_empty() || matches!(self.class, StepClass::CreateIndex { .. } | StepClass::Outside)
     }
 
-    /// Its first words, on one line, at most 100 characters.
+    /// Returns the start of the step's redacted SQL on one line, at most 100 characters.
     #[must_use]
     pub fn title(&self) -> String {
         let text = crate::redact::sql(&self.sql.join("; "));
@@ -410,19 +413,18 @@ impl RolloutStep {
 }
 
 impl Rollout {
-    /// The number of the step that comes next; that of the steps where all are done.
+    /// Returns the index of the next step; the number of steps if all are done.
     #[must_use]
     pub fn next(&self) -> u32 {
         u32::try_from(self.done.len()).unwrap_or(u32::MAX)
     }
 
-    /// The step that comes next.
     #[must_use]
     pub fn next_step(&self) -> Option<&RolloutStep> {
         self.plan.steps.get(self.done.len())
     }
 
-    /// The longest that anybody was seen to wait for it, milliseconds.
+    /// Returns the longest time that any session was observed waiting for a step, in milliseconds.
     #[must_use]
     pub fn longest_stall_ms(&self) -> u64 {
         self.done.iter().map(|step| step.stall_ms).max().unwrap_or(0)

@@ -1,4 +1,4 @@
-//! What happens to a rollout: orders of operators, and the words of whoever carries it out.
+//! Applies rollout commands from operators and from the executor.
 
 use super::apply::{Outcome, conflict};
 use super::rollout::{MESSAGE_MAX, PAST_KEPT};
@@ -184,7 +184,7 @@ impl ClusterState {
             })
     }
 
-    /// An operator's order.
+    /// Applies an operator's command. `order` returns the new phase and message, or `None` for no change.
     fn direct_rollout(
         &mut self,
         id: &RequestId,
@@ -202,7 +202,7 @@ impl ClusterState {
         Ok(Applied::Done)
     }
 
-    /// What only the holder of the newest epoch may say.
+    /// Applies an executor's change, provided that `epoch` is still the current epoch.
     fn of_the_holder(
         &mut self,
         id: &RequestId,
@@ -252,7 +252,7 @@ impl ClusterState {
             }
             rollout.phase = RolloutPhase::Failed;
             if !begun {
-                // Else an abort has to look after it.
+                // If the step was started, the intent stays, so that an abort cleans it up.
                 rollout.intent = None;
             }
             rollout.message.clone_from(&why);
@@ -292,7 +292,7 @@ impl ClusterState {
             Ok(Applied::Done)
         })?;
         match lost {
-            // Agents of level 0 do not know the word, and have to come to the same state.
+            // Level 0 agents do not know this flag, and all agents must reach the same state.
             Some(lost) if taken_back && self.level > 0 => {
                 let text = format!(
                     "reverted {}: a later part of the statement was rejected",

@@ -1,26 +1,26 @@
-//! PostgreSQL's own settings, as far as they belong to the cluster: the same on every node, below what a node's file says.
+//! The cluster-wide PostgreSQL settings. They are the same on every node, and `node.toml` overrides them.
 
 use super::{Settings, SettingsError};
 use crate::redact;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// They are part of every state that is replicated, and of each version that is kept.
+/// The limit on their total size. They are part of the replicated state, and of each retained settings version.
 const BYTES_MAX: usize = 64 << 10;
-/// Before the name of a parameter, as in a node's file.
+/// The key prefix of a parameter, as in `node.toml`.
 const PARAMETERS: &str = "postgres.parameters.";
-/// The same for those who write less.
+/// A shorter prefix that is also accepted for parameters.
 const SHORT: &str = "postgres.";
 const HBA: &str = "postgres.hba";
 const IDENT: &str = "postgres.ident";
 
-/// What an operator sets of PostgreSQL for all nodes at once.
+/// The PostgreSQL configuration that an operator sets for all nodes.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ServerSettings {
-    /// Lines of `postgresql.conf`, by name in lower case.
+    /// `postgresql.conf` parameters, by lowercase name.
     pub parameters: BTreeMap<String, String>,
-    /// Lines of `pg_hba.conf`, after those of the node's file: the first that matches decides.
+    /// Lines of `pg_hba.conf`. They follow those of `node.toml`, and the first match decides.
     pub hba: Vec<String>,
     /// Lines of `pg_ident.conf`.
     pub ident: Vec<String>,
@@ -37,13 +37,12 @@ impl std::fmt::Debug for ServerSettings {
 }
 
 impl ServerSettings {
-    /// Whether nothing is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.parameters.is_empty() && self.hba.is_empty() && self.ident.is_empty()
     }
 
-    /// Each by the name and value with which [`Settings::assign`] would take it.
+    /// Returns each setting as the key and value that [`Settings::assign`] accepts.
     pub fn named(&self) -> impl Iterator<Item = (String, String)> + '_ {
         let parameters = self
             .parameters
@@ -57,13 +56,14 @@ impl ServerSettings {
         parameters.chain(lines)
     }
 
-    /// Whether `key` is one of these.
+    /// Returns whether `key` names a PostgreSQL setting.
     #[must_use]
     pub fn has_key(key: &str) -> bool {
         key.starts_with(SHORT)
     }
 
-    /// Gives `key` the value `text`, or takes it away. Lines of the two files are separated by line ends; comments are left out.
+    /// Sets `key` to `text`, or removes it. Entries of `pg_hba.conf` and `pg_ident.conf` are separated by line breaks,
+    /// and comments are dropped.
     pub(super) fn set(&mut self, key: &str, text: Option<&str>) {
         let lines = || {
             let lines = text.unwrap_or_default().lines().map(str::trim);
@@ -84,7 +84,8 @@ impl ServerSettings {
         }
     }
 
-    /// Refuses what could not be written into the server's files. What the server says of names and values only it can tell.
+    /// Rejects settings that cannot be written to the configuration files. Only the server can validate parameter names
+    /// and values.
     pub(super) fn validate(&self) -> Result<(), SettingsError> {
         let refused = |key: String, why: &'static str| Err(SettingsError::Server { key, why });
         for (name, value) in &self.parameters {
@@ -119,11 +120,11 @@ impl ServerSettings {
     }
 }
 
-/// What a change of the settings did to one of them.
+/// The old and new value of one setting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct SettingChange {
     pub key: String,
-    /// `None`: it was not set, or is not any more.
+    /// `None` if the setting was not set. The same applies to `after`.
     pub before: Option<String>,
     pub after: Option<String>,
 }
@@ -146,7 +147,7 @@ impl std::fmt::Display for SettingChange {
 }
 
 impl SettingChange {
-    /// What differs between two sets of settings, each with its values by name.
+    /// Lists the differences between two maps of setting values.
     #[must_use]
     pub fn between(
         before: &BTreeMap<String, String>,
@@ -165,7 +166,7 @@ impl SettingChange {
 }
 
 impl Settings {
-    /// What differs in `later`.
+    /// Lists the settings that differ in `later`.
     #[must_use]
     pub fn changes_to(&self, later: &Settings) -> Vec<SettingChange> {
         SettingChange::between(&self.named(), &later.named())

@@ -1,33 +1,36 @@
+//! The cluster settings, their defaults and their validation.
+
 use super::{AUTO, ServerSettings, StonithMode};
 use crate::timing::{Timing, TimingProfile};
 use serde::{Deserialize, Serialize};
 
-/// What a commit waits for, and when a failover may happen by itself.
+/// The replication mode: which standbys a commit waits for, and when automatic failover is possible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SyncMode {
-    /// `ANY k`. With too few standbys left, that is recorded first, writes go on, and nothing fails over by itself
-    /// until a standby is back in sync.
+    /// `ANY k`. If too few standbys remain, the degraded rule is recorded first and writes continue. Automatic failover
+    /// is unavailable until a standby is in sync again.
     Quorum,
-    /// `ANY k`. With too few standbys left, writes wait.
+    /// `ANY k`. If too few standbys remain, commits wait.
     Strict,
-    /// Commits wait for nobody; a failover may lose up to `max_lag_bytes`.
+    /// Commits wait for no standby. A failover may lose up to `max_lag_bytes`.
     Async,
 }
 
-/// Where the standbys stand that commits wait for.
+/// The sites from which synchronous standbys are chosen.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SyncSite {
-    /// Anywhere.
+    /// Any site.
     #[default]
     Any,
-    /// At another site than the primary, as long as there are enough: the loss of a site then loses no acknowledged commit.
+    /// A site other than the primary's, while enough standbys are available there. Losing a site then loses no
+    /// acknowledged commit.
     Other,
 }
 
 impl SyncSite {
-    /// What is not written where older agents read.
+    /// The default is not serialized, so that older agents can read the settings.
     #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
     fn is_any(&self) -> bool {
         *self == SyncSite::Any
@@ -38,11 +41,11 @@ impl SyncSite {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BackupSourceRule {
-    /// A standby; the primary if there is no other node, or if no standby can for a while.
+    /// A standby. Falls back to the primary if there is no other node, or if no standby is usable for a while.
     PreferStandby,
     /// Never the primary.
     StandbyOnly,
-    /// A standby, or the primary at once if none can.
+    /// A standby, or immediately the primary if no standby is usable.
     Any,
 }
 
@@ -53,7 +56,7 @@ impl BackupSourceRule {
         BackupSourceRule::Any,
     ];
 
-    /// As it is written.
+    /// Returns the name used in settings.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -64,92 +67,91 @@ impl BackupSourceRule {
     }
 }
 
-/// The settings of a cluster, the same on every node, changed by `pgctl config`.
+/// The cluster settings, which `pgctl config` changes. They are the same on every node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Settings {
-    /// Counts the changes; a change names the version that it was made from.
+    /// Incremented by each change. A change must specify the version that it is based on.
     pub version: u64,
-    /// The terms of the lease.
+    /// The lease timing parameters.
     pub timing: Timing,
-    /// What a commit waits for.
+    /// The replication mode.
     pub sync_mode: SyncMode,
     /// How many standbys must have a commit (`k`), 1 to 16, or [`AUTO`].
     pub sync_standbys: u32,
-    /// In `async` mode, the most WAL that an automatic failover may lose, bytes.
+    /// In `async` mode, the most WAL that an automatic failover may lose.
     pub max_lag_bytes: u64,
-    /// How long a member of the synchronous set may be gone before it is taken out of it, milliseconds.
+    /// How long a standby may be absent before it is removed from the synchronous set.
     pub sync_remove_after_ms: u64,
-    /// How long commits may wait for want of a standby before `quorum` mode records the degrade, milliseconds.
+    /// How long commits may wait for a missing standby before `quorum` mode degrades.
     pub sync_degrade_after_ms: u64,
-    /// The most WAL that a replication slot may keep, bytes (`max_slot_wal_keep_size`).
+    /// The most WAL that a replication slot may retain (`max_slot_wal_keep_size`).
     pub slot_budget_bytes: u64,
-    /// The longest pause between automatic failovers that follow each other, milliseconds. It is two seconds after the
-    /// first short epoch and doubles with each further one; a fence receipt needs no pause.
+    /// The maximum delay between consecutive automatic failovers. The delay is two seconds after the first short epoch,
+    /// and doubles with each further one. A fence receipt avoids it.
     pub failover_pause_ms: u64,
-    /// How long a switchover may prepare, and how long it may take to stop the old primary, milliseconds.
+    /// The time limit for preparing a switchover, and for stopping the old primary.
     pub switchover_deadline_ms: u64,
-    /// How long a server may leave a session, a new one or a commit without an answer before it counts as hung,
-    /// milliseconds.
+    /// How long a server may leave a query, a new connection or a commit unanswered before it counts as hung.
     pub hang_after_ms: u64,
-    /// How long a write to the disk may take before the disk counts as stalled, milliseconds.
+    /// How long a write may take before the disk counts as stalled.
     pub io_stall_after_ms: u64,
-    /// Below how many free bytes a volume counts as full, or a tenth of it where that is less; 0: never.
+    /// A volume counts as full below this much free space, or a tenth of its size if that is less; 0 disables the
+    /// check.
     pub disk_reserve_bytes: u64,
-    /// What is kept allocated on each volume to be given up when it is full, bytes, or a hundredth of it where that is
-    /// less; 0: nothing.
+    /// The size of the ballast file on each volume, at most a hundredth of the volume; 0 disables it.
     pub disk_ballast_bytes: u64,
-    /// Whether the others turn off the machine of a holder whose lease ran out.
+    /// Whether the other nodes power off the machine of a lease holder whose lease has expired.
     pub stonith: StonithMode,
-    /// How long one attempt to turn a machine off may take, until the device says that it is off, milliseconds.
+    /// The time limit for one power-off attempt, until the device reports that the machine is off.
     pub stonith_deadline_ms: u64,
-    /// How long after an attempt that failed the next one follows, milliseconds.
+    /// The delay after a failed power-off attempt.
     pub stonith_pause_ms: u64,
-    /// After how many attempts `best_effort` gives up, 1 to 100. `required` goes on.
+    /// The number of attempts in `best_effort` mode, 1 to 100. `required` mode has no limit.
     pub stonith_tries: u32,
-    /// When a backup is due, as [`crate::schedule::Schedule`] reads it; empty: never by itself.
+    /// The [schedule](crate::schedule::Schedule) of backups. Like the other schedules, it is disabled if empty.
     pub backup_schedule: String,
-    /// How many backups a scheduled chain has, the full one among them, 1 to 100; 1: all are full.
+    /// The length of a scheduled backup chain, including its full backup, 1 to 100. With 1, all backups are full.
     pub backup_full_every: u32,
-    /// When a restore is tried, likewise.
+    /// The schedule of restore drills.
     pub drill_schedule: String,
-    /// What a restored server is asked in a drill, besides; empty: nothing. An error fails the drill.
+    /// Additional SQL to run on a drill's restored server, if not empty. An error fails the drill.
     pub drill_sql: String,
-    /// The database that `drill_sql` is for.
+    /// The database in which `drill_sql` runs.
     pub drill_database: String,
-    /// When databases are dumped, likewise.
+    /// The schedule of logical dumps.
     pub dump_schedule: String,
-    /// Which, separated by commas; empty: all, and the globals.
+    /// The databases to dump, separated by commas. If empty, all databases and the globals are dumped.
     pub dump_databases: String,
-    /// The dumps of how many runs of `dump_schedule` are kept; 0: all.
+    /// The number of scheduled dump runs to retain; 0 retains all.
     pub dump_keep: u32,
-    /// How many connections dump one database at once, 1 to 16.
+    /// The number of parallel connections per database dump, 1 to 16.
     pub dump_jobs: u32,
-    /// When the repositories' retention is carried out, likewise.
+    /// The schedule on which the repositories' retention policies are applied.
     pub expire_schedule: String,
-    /// When a share of the repositories is read, likewise.
+    /// The schedule of repository verification.
     pub verify_schedule: String,
-    /// How large that share is, percent, 1 to 100.
+    /// The percentage of each repository that one verification reads, 1 to 100.
     pub verify_share_percent: u32,
-    /// How many bytes of WAL may wait on a node to be archived before the oldest is given up; 0: never.
+    /// The most WAL that may wait to be archived on a node before the oldest is discarded; 0 never discards.
     pub wal_queue_max_bytes: u64,
-    /// How long after it was due scheduled work may begin, minutes.
+    /// How long after its due time a scheduled job may still start.
     pub backup_window_minutes: u64,
-    /// By how much of it the beginning is put off, differently for each cluster and time, minutes.
+    /// The maximum delay of a job's start within that window. It differs for each cluster and due time.
     pub backup_jitter_minutes: u64,
     /// Which server a scheduled backup is taken from.
     pub backup_from: BackupSourceRule,
-    /// How far a standby may be behind to be taken, bytes.
+    /// The maximum lag of a standby from which a backup is taken.
     pub backup_lag_bytes: u64,
-    /// How fast a scheduled backup reads from the server, MB a second; 0: as fast as it goes.
+    /// The read rate limit of a scheduled backup, in MB per second; 0 is unlimited.
     pub backup_rate_mb: u32,
-    /// Where the standbys stand that commits wait for; from level 2 on.
+    /// The sites from which synchronous standbys are chosen. Requires feature level 2.
     #[serde(default, skip_serializing_if = "SyncSite::is_any")]
     pub sync_site: SyncSite,
-    /// PostgreSQL's own settings on every node; from level 2 on.
+    /// The cluster-wide PostgreSQL settings. Requires feature level 2.
     #[serde(default, skip_serializing_if = "ServerSettings::is_empty")]
     pub postgres: ServerSettings,
-    /// When servers that wait for a restart get one, as [`crate::schedule::Schedule`] reads it; from level 2 on.
+    /// The schedule on which servers with a pending restart are restarted. Requires feature level 2.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub restart_schedule: String,
 }
@@ -203,13 +205,13 @@ impl Default for Settings {
 /// A setting that cannot be accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
-    /// The lease would not be safe, or would not live.
+    /// The lease timing violates a safety or liveness constraint.
     #[error(
         "invalid lease timing: {rule} ({arithmetic}); choose a profile (lan-fastest, lan-fast, default, wan) or \
          increase \"promise_ms\""
     )]
     Timing { rule: String, arithmetic: String },
-    /// A schedule is none.
+    /// A schedule is invalid.
     #[error("invalid schedule \"{value}\" for setting \"{key}\": {error}")]
     Schedule {
         key: &'static str,
@@ -223,21 +225,21 @@ pub enum SettingsError {
         value: u64,
         range: &'static str,
     },
-    /// One of PostgreSQL's own settings could not be written down.
+    /// A PostgreSQL setting cannot be written to the configuration files.
     #[error("{key}: {why}")]
     Server { key: String, why: &'static str },
 }
 
 impl Settings {
-    /// Whether agents of feature level 1 can read it.
+    /// Returns whether agents of feature level 1 can read these settings.
     pub(super) fn is_known_to_level_1(&self) -> bool {
         self.postgres.is_empty() && self.sync_site == SyncSite::Any && self.restart_schedule.is_empty()
     }
 
-    /// Refuses what would be unsafe or senseless.
+    /// Rejects unsafe or out-of-range values.
     ///
     /// # Errors
-    /// The first setting that is wrong, and what it may be.
+    /// Returns the first invalid setting, with its permitted values.
     pub fn validate(&self) -> Result<(), SettingsError> {
         if let Some(broken) = self.timing.check().into_iter().find(|check| !check.holds) {
             return Err(SettingsError::Timing {

@@ -1,5 +1,5 @@
-//! The settings by name: one table, from which the configuration file's `[bootstrap]`, `pgctl config` and the
-//! reference page are made.
+//! The table of cluster settings by name. The `[bootstrap]` section of `node.toml`, `pgctl config` and the reference
+//! page are all derived from it.
 
 use super::{
     AUTO, BackupSourceRule, ServerSettings, Settings, SettingsError, StonithMode, SyncMode, SyncSite,
@@ -9,32 +9,32 @@ use crate::timing::TimingProfile;
 use crate::units::Unit;
 use std::collections::BTreeMap;
 
-/// One setting of the cluster.
+/// The definition of one cluster setting.
 pub struct SettingKey {
-    /// Its name, with a dot before a part of `timing`.
+    /// The name, such as `sync_mode` or `timing.lease_ms`.
     pub name: &'static str,
-    /// What may be given, with the unit.
+    /// The valid values, with their unit.
     pub allowed: &'static str,
-    /// What it does.
+    /// The description for users.
     pub doc: &'static str,
     get: fn(&Settings) -> String,
     set: fn(&mut Settings, &str) -> bool,
 }
 
-/// A name and a value that do not make a setting.
+/// The reason why a value could not be assigned to a setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AssignError {
     /// There is no setting of that name.
     #[error("unrecognized setting \"{key}\" (for a PostgreSQL parameter, use \"postgres.{key}\")")]
     UnknownKey { key: String },
-    /// The value is not of the right form.
+    /// The value is malformed.
     #[error("invalid value \"{value}\" for setting \"{key}\": {reason}")]
     BadValue {
         key: String,
         value: String,
         reason: String,
     },
-    /// The value is of the right form and out of its range.
+    /// The value is well formed but out of range.
     #[error(transparent)]
     Refused(#[from] SettingsError),
 }
@@ -51,7 +51,7 @@ macro_rules! number {
     };
 }
 
-/// Every setting but the version, in the order in which they are shown.
+/// Every setting except the version, in display order.
 pub const SETTING_KEYS: &[SettingKey] = &[
     SettingKey {
         name: "timing",
@@ -435,7 +435,7 @@ fn normalize(key: &str, text: &str) -> Result<String, String> {
         .map_err(|error| error.to_string())
 }
 
-/// The name of a mode in settings and on the command line.
+/// Returns the name of a mode in settings and on the command line.
 #[must_use]
 pub fn sync_mode_name(mode: SyncMode) -> &'static str {
     match mode {
@@ -446,7 +446,7 @@ pub fn sync_mode_name(mode: SyncMode) -> &'static str {
 }
 
 impl SettingKey {
-    /// The value in `settings`, as [`Settings::assign`] would take it.
+    /// Returns this setting's value in `settings`, in the form that [`Settings::assign`] accepts.
     #[must_use]
     pub fn value(&self, settings: &Settings) -> String {
         (self.get)(settings)
@@ -454,10 +454,11 @@ impl SettingKey {
 }
 
 impl Settings {
-    /// Gives the setting `key` the value `text`. The whole is not validated: several may have to change together.
+    /// Sets `key` to the value `text`. Does not validate the resulting settings, because several may have to change
+    /// together.
     ///
     /// # Errors
-    /// No such setting, or a value that is not of its form.
+    /// The setting does not exist, or the value is malformed.
     pub fn assign(&mut self, key: &str, text: &str) -> Result<(), AssignError> {
         if ServerSettings::has_key(key) {
             self.postgres.set(key, Some(text));
@@ -478,7 +479,7 @@ impl Settings {
         }
     }
 
-    /// Whether any schedule has a time zone, which requires [`crate::schedule::TIME_ZONE_LEVEL`].
+    /// Returns whether any schedule has a time zone, which requires [`crate::schedule::TIME_ZONE_LEVEL`].
     pub(super) fn uses_time_zones(&self) -> bool {
         SETTING_KEYS
             .iter()
@@ -487,10 +488,10 @@ impl Settings {
             .any(|schedule| schedule.zone().is_some())
     }
 
-    /// Gives the setting `key` its default, or takes one of PostgreSQL's own away.
+    /// Resets `key` to its default, or removes it if it is a PostgreSQL setting.
     ///
     /// # Errors
-    /// There is no such setting.
+    /// The setting does not exist.
     pub fn unassign(&mut self, key: &str) -> Result<(), AssignError> {
         if ServerSettings::has_key(key) {
             self.postgres.set(key, None);
@@ -502,7 +503,8 @@ impl Settings {
         }
     }
 
-    /// Every setting with its value, as [`Settings::assign`] would take it. Not the timing's profile, which follows from its terms.
+    /// Returns every setting with its value, in the form that [`Settings::assign`] accepts. Omits the `timing` profile,
+    /// which is derived from its parameters.
     #[must_use]
     pub fn named(&self) -> BTreeMap<String, String> {
         let own = SETTING_KEYS.iter().filter(|setting| setting.name != "timing");

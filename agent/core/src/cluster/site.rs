@@ -1,8 +1,9 @@
-//! A cluster that follows another one, at another site, as a whole: one of its nodes streams from there, the others from that node, and
-//! nobody writes to it until an operator says that it takes over.
+//! The replicated state of a standby cluster, which replicates from a source cluster at another site. One node, the
+//! standby leader, streams from the source, and the others stream from it. The cluster is read-only until an operator
+//! promotes it.
 //!
-//! While it follows it has no holder, so nobody can be granted anything: the first grant afterwards is like the first of a new cluster
-//! that brings its data. What was granted before says nothing of the line that was followed meanwhile.
+//! A standby cluster has no lease holder and grants no epoch. The first grant after its promotion is treated like a
+//! bootstrap with existing data. Earlier grants prove nothing about the timelines received from the source.
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind, PROCEDURE_LEVEL, ProcedureKind, Rejected, UPGRADE_LEVEL};
@@ -12,17 +13,17 @@ use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The servers of the other cluster, and how they let this one in.
+/// The source cluster's servers, and the parameters for connecting to them.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OtherSite {
-    /// Host and port of each, of which one takes writes.
+    /// The host and port of each server. One of them is the primary.
     pub servers: Vec<(String, u16)>,
     pub user: String,
     pub password: Secret,
-    /// What a connection string says about TLS, by its keywords.
+    /// The TLS options of the connection string, by keyword.
     #[serde(default)]
     pub tls: BTreeMap<String, String>,
-    /// A physical slot that an operator has made there.
+    /// A physical replication slot that an operator has created on the source.
     #[serde(default)]
     pub slot: Option<String>,
 }
@@ -43,19 +44,19 @@ impl std::fmt::Display for OtherSite {
     }
 }
 
-/// How far it is.
+/// The phase of a standby cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SitePhase {
-    /// This cluster's own primary shuts down first.
+    /// This cluster's own primary is shutting down.
     Stopping,
     Following,
-    /// Nothing more is received, and the node that has most is promoted.
+    /// Replication from the source stops, and the node with the most WAL is promoted.
     TakingOver,
 }
 
 impl SitePhase {
-    /// For people.
+    /// Returns the name for display.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -66,7 +67,8 @@ impl SitePhase {
     }
 }
 
-/// The other site that is followed. The node that streams from there is the state's `creator`: it brings the data.
+/// The source and phase of a standby cluster. The standby leader is stored in `ClusterState::creator`, because it
+/// supplies the data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Following {
     pub site: OtherSite,
@@ -74,20 +76,20 @@ pub struct Following {
     pub since: WallTime,
 }
 
-/// What happens to it.
+/// A change to the standby cluster state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "act", rename_all = "kebab-case")]
 pub enum SiteAct {
-    /// An operator's: the cluster follows that one from now on.
+    /// From an operator: follow this source cluster from now on.
     Follow { site: OtherSite },
-    /// The coordinator's: a majority of the voters has released the epoch of the primary that was.
+    /// From the coordinator: a majority of the voters has released the former primary's epoch.
     Stopped {
         epoch: Epoch,
         released: BTreeSet<NodeId>,
     },
-    /// The coordinator's: this node streams from the other site, and the others from it.
+    /// From the coordinator: this node becomes the standby leader.
     Lead { node: NodeId },
-    /// An operator's: the cluster takes writes itself.
+    /// From an operator: promote this cluster.
     TakeOver,
 }
 
@@ -99,7 +101,7 @@ fn not_following() -> Rejected {
 }
 
 impl ClusterState {
-    /// Whether its servers are standbys of another cluster's.
+    /// Returns whether this cluster's servers are standbys of another cluster.
     #[must_use]
     pub fn follows_another_site(&self) -> bool {
         let following = self.following.as_ref();
@@ -168,7 +170,7 @@ impl ClusterState {
             "writes have stopped; this cluster is now a standby cluster of {}",
             following.site
         );
-        // It has everything that was written here.
+        // The former primary becomes the standby leader, because it has all WAL written here.
         self.creator = self.holder.take();
         self.granted_before = epoch;
         self.promotion = None;
@@ -179,7 +181,7 @@ impl ClusterState {
         let why = "the cluster became a standby cluster";
         self.retire_rollout(why, at);
         if self.level >= PROCEDURE_LEVEL {
-            // No coordinator would end them if their node is lost.
+            // Cancel running jobs, because a standby cluster's coordinator would not end them if their node were lost.
             for job in self.duties.running.clone().values() {
                 self.cancel_job(job, why, at);
             }
@@ -239,7 +241,7 @@ impl ClusterState {
         Ok(Applied::Done)
     }
 
-    /// The first grant after it ends the following.
+    /// Ends the standby cluster state at the first grant after its promotion.
     pub(super) fn site_after_grant(&mut self, at: WallTime) {
         if let Some(following) = self.following.take() {
             self.record(

@@ -1,15 +1,16 @@
-//! How many standbys a commit waits for, and which losses the cluster survives with that.
+//! The number and choice of synchronous standbys, and the failures that the cluster survives as a result.
 
 use super::{ClusterState, Settings, SyncMode, SyncSite};
 use crate::ids::NodeId;
 use crate::units::Size;
 use std::collections::BTreeSet;
 
-/// `sync_standbys = auto`, as it is stored: the number follows the number of data nodes.
+/// The stored form of `sync_standbys = auto`, which derives the number from the number of data nodes.
 pub const AUTO: u32 = 0;
 
-/// With so many data nodes that may take over, commits wait for so many standbys: the primary and others can then be lost
-/// at once, as long as a majority of the data nodes lives. Of two, the one standby has to have every commit.
+/// Returns how many standbys commits wait for, given `data_nodes` promotable nodes. The primary and other nodes can
+/// then fail together, as long as a majority of the data nodes survives. With two nodes, the one standby must have
+/// every commit.
 #[must_use]
 pub fn standbys_for(data_nodes: usize) -> u32 {
     let survived = data_nodes.saturating_sub(1) / 2;
@@ -17,7 +18,7 @@ pub fn standbys_for(data_nodes: usize) -> u32 {
 }
 
 impl ClusterState {
-    /// How many standbys a commit waits for, as long as there are so many.
+    /// Returns how many standbys a commit waits for, provided that enough are available.
     #[must_use]
     pub fn standbys_wanted(&self) -> u32 {
         self.standbys_wanted_by(&self.settings)
@@ -30,7 +31,7 @@ impl ClusterState {
         }
     }
 
-    /// What `auto` comes to.
+    /// Returns the effective value of `auto`.
     pub(super) fn standbys_by_size(&self) -> u32 {
         let heirs = self.data_members().map(|(node, _)| node);
         let heirs = heirs.filter(|node| self.may_take_over(*node) && self.may_be_waited_for(*node));
@@ -38,7 +39,7 @@ impl ClusterState {
     }
 
     /// Reduces `standbys` to those that commits on `primary` should wait for. Each preference applies only if enough
-    /// standbys remain. `sync_site` comes first, because it is a promise about durability. Then come the nodes that can be
+    /// standbys remain. `sync_site` comes first, because it is a durability guarantee. Then come the nodes that can be
     /// promoted: a commit that only other nodes have would block an automatic failover.
     pub(crate) fn prefer_standbys(&self, primary: NodeId, standbys: &mut BTreeSet<NodeId>) {
         let mut prefer = |preferred: &dyn Fn(&NodeId) -> bool| {
@@ -52,8 +53,9 @@ impl ClusterState {
         prefer(&|node| self.may_take_over(*node));
     }
 
-    /// Whether a switchover may go to `node` although commits do not wait for it: `sync_site` has left only nodes in the
-    /// synchronous set that cannot be promoted. A clean shutdown sends all WAL to `node`, and the promotion gate checks that.
+    /// Returns whether a switchover may go to `node` although commits do not wait for it, because `sync_site` has left
+    /// only unpromotable nodes in the synchronous set. A clean shutdown sends all WAL to `node`, and the promotion gate
+    /// checks that.
     pub(crate) fn replaces_synchronous_target(&self, node: NodeId) -> bool {
         let rule = self.sync_rule().filter(|rule| rule.k > 0);
         self.settings.sync_site == SyncSite::Other
@@ -61,7 +63,7 @@ impl ClusterState {
             && rule.is_some_and(|rule| !rule.members.iter().any(|member| self.may_take_over(*member)))
     }
 
-    /// Whether `sync_site = other` is set, but a commit can be acknowledged without a copy at another site.
+    /// Returns whether `sync_site = other` is set, but a commit can be acknowledged without a copy at another site.
     #[must_use]
     pub fn lacks_remote_copy(&self) -> bool {
         let asked = self.settings.sync_site == SyncSite::Other && self.settings.sync_mode != SyncMode::Async;
@@ -74,14 +76,14 @@ impl ClusterState {
         })
     }
 
-    /// Whether `node` can confirm the first commits of a new primary. PostgreSQL does not start a WAL receiver while replay
-    /// waits for `recovery_min_apply_delay`.
+    /// Returns whether `node` can confirm the first commits of a new primary. PostgreSQL does not start a WAL receiver
+    /// while replay waits for `recovery_min_apply_delay`.
     #[must_use]
     pub fn confirms_after_promotion(&self, node: NodeId) -> bool {
         self.may_be_waited_for(node) && self.delay_ms(node) == 0
     }
 
-    /// The synchronous set under `settings` once every standby streams, and how many of it a commit waits for.
+    /// Returns the synchronous set and its `k` under `settings`, assuming that every standby streams.
     fn expected_set(&self, primary: NodeId, settings: &Settings) -> (BTreeSet<NodeId>, u32) {
         let mut proposed = self.clone();
         proposed.settings = settings.clone();
@@ -99,7 +101,8 @@ impl ClusterState {
         (members, k)
     }
 
-    /// In one sentence, which losses the cluster survives by itself: now, or as it would be with other `settings`.
+    /// Describes in one sentence which failures the cluster survives without an operator, under the current or proposed
+    /// `settings`.
     #[must_use]
     pub fn survives(&self, settings: &Settings) -> String {
         let Some(rule) = self.sync_rule() else {

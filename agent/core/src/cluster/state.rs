@@ -1,3 +1,5 @@
+//! [`ClusterState`] and its basic types. Their field names are a stored format.
+
 use super::{HandFence, LeaseVoters, Replica, Settings, StonithProof, SyncRule};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
 use crate::pg::{Lsn, SystemId, TimelineId};
@@ -7,176 +9,176 @@ use crate::view::StandbyConnection;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Everything that must survive the loss of any minority of the nodes, and nothing else: no lease renewal, no
-/// observation and no progress is kept here.
+/// The replicated state: everything that must survive the loss of any minority of the nodes. Lease renewals,
+/// observations and progress are not stored here.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ClusterState {
-    /// A UUID, chosen once; agents of another cluster are refused by it.
+    /// A UUID chosen at bootstrap. Agents with a different one are rejected.
     pub cluster_id: String,
     /// The operator's name for the cluster.
     pub name: String,
-    /// The database cluster's identity, once there is one.
+    /// PostgreSQL's system identifier, once the cluster is bootstrapped.
     pub system_id: Option<SystemId>,
     pub members: BTreeMap<NodeId, Member>,
-    /// The number that the next new member gets.
+    /// The ID of the next new member.
     pub next_node: u64,
-    /// Whose majorities support a lease.
+    /// The voter sets whose majorities support a lease.
     pub voters: LeaseVoters,
     pub settings: Settings,
     pub secrets: Secrets,
-    /// The node that creates the database, until there is one.
+    /// The node chosen to bootstrap the cluster. In a standby cluster, the standby leader.
     pub creator: Option<NodeId>,
-    /// The newest epoch.
+    /// The current epoch.
     pub epoch: Epoch,
-    /// Who holds it.
+    /// The lease holder of the current epoch.
     pub holder: Option<NodeId>,
-    /// The timeline number that is reserved for it.
+    /// The timeline reserved for the current epoch.
     pub timeline: TimelineId,
-    /// Where the holder stood when the epoch was granted: its promotion forks off here or later.
+    /// The lease holder's position at the grant. Its new timeline forks at or after this position.
     pub granted_at: Option<crate::pg::Position>,
-    /// Set once the holder wrote a row under this epoch that the synchronous set has acknowledged.
+    /// Set once the synchronous set has acknowledged a write of the current epoch.
     pub promotion: Option<Promotion>,
-    /// Every rule under which commits may be acknowledged or not yet covered, oldest first. The last is in force.
+    /// Every rule under which commits may have been acknowledged that no later rule covers yet, oldest first. The last
+    /// one is in effect.
     pub sync: Vec<SyncRule>,
-    /// The last epochs, oldest first.
+    /// The latest epochs, oldest first.
     pub history: VecDeque<EpochRecord>,
     pub pause: Option<Pause>,
-    /// Nodes that are left out of every automatic decision.
+    /// Nodes that are excluded from every automatic decision.
     pub maintenance: BTreeSet<NodeId>,
-    /// Nodes that an operator keeps from holding the lease and from running a server.
+    /// Nodes that an operator has fenced. They can neither hold the lease nor run a server.
     #[serde(default)]
     pub fenced: BTreeMap<NodeId, HandFence>,
     pub switchover: Option<Switchover>,
-    /// How the last switchover ended.
+    /// The result of the latest switchover.
     pub last_switchover: Option<SwitchoverOutcome>,
-    /// A failover that the operator ordered and that has not happened yet.
+    /// A pending manual failover.
     pub failover_order: Option<FailoverOrder>,
-    /// Schema changes that are carried out step by step.
+    /// Schema change rollouts.
     #[serde(default)]
     pub rollouts: super::Rollouts,
-    /// Work that recurs by a schedule.
+    /// Scheduled jobs.
     #[serde(default)]
     pub duties: super::Duties,
-    /// Restores of the whole cluster in place.
+    /// In-place restores.
     #[serde(default)]
     pub restores: super::Restores,
-    /// Requests that were carried out lately, oldest first, so that the same one sent twice is done once.
+    /// The results of recent requests, oldest first, so that a request that is sent twice is executed once.
     pub requests: VecDeque<(RequestId, Result<super::Applied, super::Rejected>)>,
-    /// What happened lately, oldest first.
+    /// Recent events, oldest first.
     pub events: VecDeque<Event>,
     /// The number of the next event.
     pub next_event: u64,
-    /// What every agent of the cluster understands: see [`FEATURE_LEVEL`](super::FEATURE_LEVEL).
+    /// The [feature level](super::FEATURE_LEVEL) that every agent of the cluster supports.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub level: u64,
-    /// Counts the changes of what the promotion gate looks at, from level 1 on.
+    /// Incremented by each change to an input of the promotion gate. Requires feature level 1.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub revision: u64,
-    /// The cluster was founded with `sync_standbys = auto`, and not every agent understands that yet.
+    /// The cluster was bootstrapped with `sync_standbys = auto`, which some agents may not support yet.
     #[serde(default, skip_serializing_if = "is_false")]
     pub auto_standbys: bool,
-    /// Whether the servers let clients in; from level 2 on.
+    /// Whether the servers accept clients. Requires feature level 2.
     #[serde(default, skip_serializing_if = "super::Admission::is_usual")]
     pub clients: super::Admission,
-    /// A major upgrade that is under way, or has led to a new cluster; from level 2 on.
+    /// A major upgrade that is in progress or has finished. Requires feature level 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<super::Upgrade>,
-    /// From level 2 on.
+    /// A scheduled switchover. Requires feature level 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub planned_switchover: Option<super::PlannedSwitchover>,
-    /// Servers that are restarted one after the other; from level 2 on.
+    /// A rolling restart that is in progress or scheduled. Requires feature level 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart: Option<super::RestartOrder>,
-    /// How the last such order ended.
+    /// The result of the latest rolling restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_restart: Option<super::RestartOutcome>,
-    /// Of people; from level 2 on.
+    /// Issued and revoked user credentials. Requires feature level 2.
     #[serde(default, skip_serializing_if = "super::Accesses::is_empty")]
     pub accesses: super::Accesses,
-    /// What an operator has said of members, over the tags of their files; from level 2 on.
+    /// Tags set by an operator, which override those in `node.toml`. Requires feature level 2.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<NodeId, BTreeMap<String, String>>,
-    /// The start in which a node's agent last had to know the newest state; from level 2 on.
+    /// The latest incarnation that each node's agent has recorded in the log. Requires feature level 2.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub present: BTreeMap<NodeId, u64>,
-    /// When the maintenance of members ends by itself; from level 2 on.
+    /// When each member's maintenance ends automatically. Requires feature level 2.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub maintenance_until: BTreeMap<NodeId, WallTime>,
-    /// The versions of the settings, oldest first; from level 2 on.
+    /// The history of the settings, oldest first. Requires feature level 2.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub past_settings: VecDeque<super::PastSettings>,
-    /// Upgrades that were given up, oldest first: nodes remove what they have of these, and of no other.
+    /// Aborted upgrades, oldest first. Nodes remove the files of these upgrades, and of no others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upgrades_given_up: Vec<RequestId>,
-    /// Another cluster, whose servers this one's are standbys of; from level 2 on.
+    /// Set in a standby cluster. Requires feature level 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub following: Option<super::Following>,
-    /// The last epoch before this cluster followed another one: what was granted until then says nothing of the line that it has now.
+    /// The last epoch before this cluster became a standby cluster. Grants up to it prove nothing about the current
+    /// timeline history.
     #[serde(default, skip_serializing_if = "no_epoch")]
     pub granted_before: Epoch,
-    /// No node makes a database: one is brought.
+    /// No node runs `initdb`, because a data directory will be supplied.
     #[serde(default, skip_serializing_if = "is_false")]
     pub awaits_data: bool,
-    /// Counts the changes of the synchronous set that were begun; from level 2 on.
+    /// The number of changes of the synchronous rule that were started. Requires feature level 2.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub walks: u64,
-    /// The PgBouncer databases that each agent may have paused; from level 3 on.
+    /// The PgBouncer databases that each agent may have paused. Requires feature level 3.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub pooler_pauses: BTreeMap<NodeId, super::PoolerPause>,
-    /// From level 3 on.
+    /// Procedure records. Requires feature level 3.
     #[serde(default, skip_serializing_if = "super::Procedures::is_empty")]
     pub procedures: super::Procedures,
-    /// The old cluster, if a major upgrade has created this one; from level 3 on.
+    /// The old cluster, if a major upgrade has created this one. Requires feature level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub predecessor: Option<super::Predecessor>,
 }
 
-/// What an older agent does not know is written only where it says something.
+/// Fields that older agents do not know are serialized only if they differ from their default.
 pub(super) fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// The same of an epoch.
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn no_epoch(epoch: &Epoch) -> bool {
     *epoch == Epoch(0)
 }
 
-/// The same of a flag.
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 pub(super) fn is_false(flag: &bool) -> bool {
     !*flag
 }
 
-/// One agent and, but for a witness, the PostgreSQL beside it.
+/// One agent and, unless it is a witness, its PostgreSQL server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The operator's name, unique in the cluster.
+    /// The node name, unique in the cluster.
     pub name: String,
     pub kind: MemberKind,
     /// `host:port` of the agent's gRPC port; lease renewals use the UDP port of the same number.
     pub peer: String,
-    /// `host:port` of the agent's HTTP port, once the agent has told it.
+    /// `host:port` of the agent's HTTP port, once the agent has announced it.
     pub http: String,
     /// `host:port` of PostgreSQL as clients and standbys reach it; empty on a witness.
     pub postgres: String,
-    /// Free tags, for health checks.
+    /// The tags from `node.toml`.
     pub tags: BTreeMap<String, String>,
-    /// Never to be promoted by itself.
+    /// Whether `node.toml` excludes the node from automatic promotion.
     pub nofailover: bool,
 }
 
-/// Whether a member keeps data.
+/// Whether a member stores data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemberKind {
-    /// Has a PostgreSQL.
+    /// Runs a PostgreSQL server.
     Data,
     /// Only votes.
     Witness,
 }
 
-/// The passwords of the roles that the agents use, made when the cluster is created.
+/// The passwords of the agents' database roles, generated at bootstrap.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secrets {
     pub replication_password: Secret,
@@ -189,12 +191,12 @@ impl std::fmt::Debug for Secrets {
     }
 }
 
-/// The point at which an epoch's holder became writable for clients.
+/// The point at which an epoch's lease holder started to accept writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promotion {
     pub epoch: Epoch,
     pub timeline: TimelineId,
-    /// The end of the first row written under the epoch.
+    /// The end of the first write in the epoch.
     pub lsn: Lsn,
 }
 
@@ -205,19 +207,19 @@ pub struct EpochRecord {
     pub holder: NodeId,
     pub holder_name: String,
     pub cause: super::Cause,
-    /// The rule of the coordinator that fired, and what it saw.
+    /// The coordinator's reason for the grant.
     pub why: String,
-    /// The gates that stood open, in words.
+    /// The checks of the promotion gate that passed, as text.
     pub proof: Vec<String>,
     pub timeline: TimelineId,
-    /// Where the holder stood at the grant.
+    /// The lease holder's position at the grant.
     pub position: Option<crate::pg::Position>,
     pub granted_at: WallTime,
-    /// When the gate opened for clients; `None` while it has not.
+    /// When the lease holder started to accept writes, if it has.
     pub opened_at: Option<WallTime>,
-    /// Bytes of acknowledged WAL that the operator, or `async` mode, accepted to lose at most.
+    /// The maximum loss of acknowledged WAL that an operator or `async` mode accepted.
     pub may_have_lost_bytes: Option<u64>,
-    /// Proofs that this epoch's holder was turned off, oldest first.
+    /// Proofs that this epoch's lease holder was powered off, oldest first.
     #[serde(default)]
     pub stonith: Vec<StonithProof>,
     /// The steps before the grant, with their durations in milliseconds.
@@ -225,35 +227,35 @@ pub struct EpochRecord {
     pub steps: Vec<(String, u64)>,
 }
 
-/// Automation is off.
+/// A pause of automatic promotions and restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {
     pub reason: String,
     pub since: WallTime,
-    /// It ends by itself then.
+    /// When the pause ends automatically.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<WallTime>,
 }
 
-/// A planned change of primary that is under way.
+/// A switchover in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Switchover {
     pub request: RequestId,
     pub from: NodeId,
     pub to: NodeId,
-    /// The epoch that it ends.
+    /// The epoch that the switchover ends.
     pub epoch: Epoch,
     pub phase: SwitchoverPhase,
     pub since: WallTime,
 }
 
-/// How far a switchover has come.
+/// The phase of a switchover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SwitchoverPhase {
-    /// Checks and a checkpoint; the old primary serves clients.
+    /// Checks and a checkpoint run while the old primary still serves clients.
     Preparing,
-    /// The old primary closes its gate and shuts down.
+    /// The old primary fails its health checks and shuts down.
     Stopping,
 }
 
@@ -264,26 +266,26 @@ pub struct SwitchoverOutcome {
     pub from: NodeId,
     pub to: NodeId,
     pub succeeded: bool,
-    /// For a person: what happened, and if it failed what is true now.
+    /// A message for operators. After a failure, it also describes the resulting state.
     pub message: String,
 }
 
-/// The operator's order to promote one node.
+/// An operator's request to promote a specific node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverOrder {
     pub request: RequestId,
     pub to: NodeId,
-    /// The epoch that it ends.
+    /// The epoch that the failover ends.
     pub epoch: Epoch,
-    /// Acknowledged commits may be lost; the operator was told how many bytes and agreed.
+    /// Whether the operator has seen the estimated loss of acknowledged commits and accepted it.
     pub accept_data_loss: bool,
     pub since: WallTime,
 }
 
-/// Something that happened, for `pgctl events`.
+/// An entry of `pgctl events`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// Rises by one with each event of the cluster.
+    /// Increases by one with each event of the cluster.
     pub number: u64,
     pub at: WallTime,
     /// A stable kebab-case kind.
@@ -291,13 +293,13 @@ pub struct Event {
     pub text: String,
 }
 
-/// How much of each list is kept.
+/// The maximum lengths of `history`, `events` and `requests`.
 pub(super) const HISTORY_KEPT: usize = 100;
 pub(super) const EVENTS_KEPT: usize = 500;
 pub(super) const REQUESTS_KEPT: usize = 100;
 
 impl ClusterState {
-    /// The member called `name`.
+    /// Looks up a member by name.
     #[must_use]
     pub fn member_named(&self, name: &str) -> Option<(NodeId, &Member)> {
         self.members
@@ -306,7 +308,7 @@ impl ClusterState {
             .map(|(id, member)| (*id, member))
     }
 
-    /// A node's name, or its number where it is no member.
+    /// Returns a node's name, or its ID if it is not a member.
     #[must_use]
     pub fn name_of(&self, node: NodeId) -> String {
         self.members
@@ -314,7 +316,7 @@ impl ClusterState {
             .map_or_else(|| format!("node {node}"), |member| member.name.clone())
     }
 
-    /// The members that have a PostgreSQL.
+    /// Returns the members that run PostgreSQL.
     pub fn data_members(&self) -> impl Iterator<Item = (NodeId, &Member)> {
         self.members
             .iter()
@@ -322,8 +324,9 @@ impl ClusterState {
             .map(|(id, member)| (*id, member))
     }
 
-    /// The `application_name` under which the data directory `data` of `node` follows the holder of `epoch`. Where the
-    /// rule in force names data directories, so does this, and no other one's word is taken for it.
+    /// Returns the `application_name` with which `node` follows the lease holder of `epoch`. If the current rule
+    /// identifies data directories, the name includes `data`, so that no other data directory can acknowledge commits
+    /// in its place.
     #[must_use]
     pub fn application_name(&self, node: NodeId, epoch: Epoch, data: Option<DataId>) -> String {
         let name = self.follower_prefix(node, epoch);
@@ -338,13 +341,13 @@ impl ClusterState {
         format!("{}_e{epoch}", self.name_of(node))
     }
 
-    /// Whether the rule in force names data directories.
+    /// Returns whether the current rule identifies data directories.
     #[must_use]
     pub fn names_data(&self) -> bool {
         self.sync_rule().is_some_and(SyncRule::names_data)
     }
 
-    /// What follows the newest epoch's holder under `application_name`, if that is a name of `node`.
+    /// Returns the data directory that `application_name` identifies, if it is a name of `node` in the current epoch.
     #[must_use]
     pub fn follower(&self, node: NodeId, application_name: &str) -> Option<Replica> {
         let rest = application_name.strip_prefix(&self.follower_prefix(node, self.epoch))?;
@@ -356,7 +359,8 @@ impl ClusterState {
         Some(Replica { node, data })
     }
 
-    /// The members of the rule in force that stream: with the data directory that it names, where it names them.
+    /// Returns the members of the current rule that are streaming. If the rule identifies data directories, only those
+    /// count.
     #[must_use]
     pub fn members_streaming(&self, standbys: &[StandbyConnection]) -> BTreeSet<NodeId> {
         let Some(rule) = self.sync_rule() else {
@@ -376,7 +380,8 @@ impl ClusterState {
             .collect()
     }
 
-    /// The name of the physical slot that is kept for `node`: its name in the letters that slots allow, and its number.
+    /// Returns the name of the physical slot for `node`: its name, reduced to the characters that slots allow, and its
+    /// ID.
     #[must_use]
     pub fn slot_name(&self, node: NodeId) -> String {
         let name = self.name_of(node).to_ascii_lowercase();
@@ -388,7 +393,7 @@ impl ClusterState {
         format!("pgctl_{safe}_{node}")
     }
 
-    /// The slots of the standbys that commits wait for.
+    /// Returns the slots of the standbys that commits wait for.
     #[must_use]
     pub fn synchronous_slots(&self) -> Vec<String> {
         let rule = self.sync_rule().filter(|rule| rule.k > 0);
@@ -396,19 +401,19 @@ impl ClusterState {
         members.map(|node| self.slot_name(*node)).collect()
     }
 
-    /// The rule under which commits are acknowledged now.
+    /// Returns the rule under which commits are currently acknowledged.
     #[must_use]
     pub fn sync_rule(&self) -> Option<&SyncRule> {
         self.sync.last()
     }
 
-    /// Whether the synchronous set is in the middle of a change, or an older epoch is not covered yet.
+    /// Returns whether a change of the synchronous rule is in progress, or an older epoch's rule is not yet covered.
     #[must_use]
     pub fn sync_unsettled(&self) -> bool {
         self.sync.len() > 1
     }
 
-    /// The value of `synchronous_standby_names` for `rule`.
+    /// Returns the value of `synchronous_standby_names` for `rule`.
     #[must_use]
     pub fn synchronous_standby_names(&self, rule: &SyncRule) -> String {
         rule.synchronous_standby_names(|id| match rule.data.get(&id) {

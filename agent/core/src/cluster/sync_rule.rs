@@ -1,46 +1,48 @@
+//! The synchronous rule: which standbys must confirm a commit.
+
 use super::{Quorum, Replica};
 use crate::ids::{DataId, Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// When a commit of an epoch counts as acknowledged: after `primary` and `k` of `members` have it on disk.
+/// A commit of `epoch` is acknowledged once `primary` and `k` of `members` have flushed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncRule {
-    /// The epoch under which the rule is in force.
+    /// The epoch in which the rule applies.
     pub epoch: Epoch,
-    /// The holder of that epoch.
+    /// The lease holder of that epoch.
     pub primary: NodeId,
-    /// How many members must have a commit. Zero: none has to (asynchronous, or degraded).
+    /// How many members must have a commit. Zero in asynchronous or degraded operation.
     pub k: u32,
-    /// The members whose word counts.
+    /// The synchronous set.
     pub members: BTreeSet<NodeId>,
-    /// The data directory of the primary and of each member. Empty in a rule that goes by names alone, as those of
-    /// [feature level](super::FEATURE_LEVEL) 0 do.
+    /// The data directory of the primary and of each member. Empty if the rule identifies nodes by name only, as at
+    /// [feature level](super::FEATURE_LEVEL) 0.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub data: BTreeMap<NodeId, DataId>,
 }
 
 impl SyncRule {
-    /// Whether it names data directories, and not only nodes.
+    /// Returns whether the rule identifies data directories, and not only nodes.
     #[must_use]
     pub fn names_data(&self) -> bool {
         !self.data.is_empty()
     }
 
-    /// Whose word counts how, for the promotion gate.
+    /// Converts the rule to the form that the promotion gate checks.
     #[must_use]
     pub fn quorum(&self) -> Quorum {
         Quorum::of(self)
     }
 
-    /// Whether `replica` is a member.
+    /// Returns whether `replica` is a member.
     #[must_use]
     pub fn lists(&self, replica: Replica) -> bool {
         self.quorum().members.contains(&replica)
     }
 
-    /// The same rule with the data directories named that `data` knows of. A member of which it knows none is left out: a
-    /// name alone would do for whatever data comes under it.
+    /// Adds the data directory IDs that `data` returns. A member without a known ID is removed, because its name alone
+    /// would match any data directory on that node.
     #[must_use]
     pub fn naming(mut self, data: impl Fn(NodeId) -> Option<DataId>) -> SyncRule {
         let known = |node: &NodeId| data(*node).map(|data| (*node, data));
@@ -54,9 +56,10 @@ impl SyncRule {
         self
     }
 
-    /// The value of `synchronous_standby_names` for this rule. `name` gives a member's `application_name`, which
-    /// carries the epoch. Empty where no standby has to acknowledge; unsatisfiable, never empty, where more have to
-    /// than there are.
+    /// Returns the value of `synchronous_standby_names` for this rule. `name` returns a member's `application_name`,
+    /// which includes the epoch.
+    ///
+    /// The value is empty only if `k` is zero. With fewer than `k` members it is unsatisfiable.
     #[must_use]
     pub fn synchronous_standby_names(&self, name: impl Fn(NodeId) -> String) -> String {
         if self.k == 0 {
@@ -80,8 +83,8 @@ impl SyncRule {
     }
 }
 
-/// A `synchronous_standby_names` that no standby answers to: what every server but a promoted one runs with, so that
-/// a server which turns writable before its rule is in force acknowledges nothing.
+/// A `synchronous_standby_names` that matches no standby. Every server except the promoted one runs with it, so a
+/// server that becomes writable before it has a rule acknowledges nothing.
 pub const UNSATISFIABLE: &str = "ANY 1 (\"pgctl_no_such_standby\")";
 
 #[cfg(test)]

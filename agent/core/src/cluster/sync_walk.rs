@@ -1,4 +1,4 @@
-//! The two records of each change of the synchronous set.
+//! Applies `SyncBegin` and `SyncDone`, the two log entries of each change of the synchronous rule.
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, SyncRule, UPGRADE_LEVEL};
@@ -43,7 +43,8 @@ impl ClusterState {
         Ok(Applied::Done)
     }
 
-    /// The number of the change of the synchronous set that was begun last; `None` where not every agent knows such numbers.
+    /// Returns the number of the latest change of the synchronous rule; `None` if some agents do not support these
+    /// numbers.
     #[must_use]
     pub fn walk(&self) -> Option<u64> {
         (self.level >= UPGRADE_LEVEL).then_some(self.walks)

@@ -1,26 +1,26 @@
+//! Checks and chooses the target of a switchover.
+
 use super::{ClusterState, MemberKind, SyncMode};
 use crate::ids::NodeId;
 use crate::view::{ClusterView, SLOT_PREFIX, Server, StandbyView};
 use std::cmp::Reverse;
 use std::time::Duration;
 
-/// A report older than this means that the node is gone, as far as a switchover may count on it.
+/// A node whose report is older than this cannot be the target of a switchover.
 pub const TARGET_MAX_AGE: Duration = Duration::from_secs(5);
 
 /// Why a node cannot be the target of a switchover.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{found}. {next}")]
 pub struct Unfit {
-    /// A stable kebab-case id.
+    /// A stable kebab-case ID.
     pub id: &'static str,
-    /// What was found.
     pub found: String,
-    /// What to do.
     pub next: String,
 }
 
 impl Unfit {
-    /// Whether a restart of the standby could be the only cause.
+    /// Returns whether a restart of the standby could be the only cause.
     pub fn may_be_transient(&self) -> bool {
         matches!(
             self.id,
@@ -29,11 +29,10 @@ impl Unfit {
     }
 }
 
-/// Whether the primary could be switched over to `target`, by what is known before anything is begun. The switchover
-/// itself checks again with what is true then.
+/// Checks from the latest reports that `target` can be the target of a switchover. The switchover itself checks again.
 ///
 /// # Errors
-/// The first thing that stands in the way.
+/// Returns the first check that fails.
 pub fn fit_for_switchover<'a>(
     state: &ClusterState,
     view: &'a ClusterView,
@@ -117,9 +116,9 @@ pub fn fit_for_switchover<'a>(
     Ok(standby)
 }
 
-/// The primary's logical slots that `node` has no copy of.
+/// Returns the primary's logical slots that `node` has no copy of.
 ///
-/// A standby that has just started has not asked the primary yet. Until it has, every slot in the primary's data
+/// A standby that has just started has not queried the primary yet. Until it has, every slot in the primary's data
 /// directory counts unless it is known to be physical.
 fn missing_slots<'a>(state: &ClusterState, view: &'a ClusterView, node: NodeId) -> Vec<&'a str> {
     let server = |node| view.reports.get(&node)?.1.pg.as_ref();
@@ -142,10 +141,10 @@ fn missing_slots<'a>(state: &ClusterState, view: &'a ClusterView, node: NodeId) 
         .collect()
 }
 
-/// Whether the readers of all logical slots could go on with `node`.
+/// Checks that `node` has a copy of every logical slot, so that their consumers can continue on it.
 ///
 /// # Errors
-/// They could not; the text says whose place would be lost.
+/// The message names the slots whose positions would be lost.
 pub fn keeps_all_slots(state: &ClusterState, view: &ClusterView, node: NodeId) -> Result<(), Unfit> {
     match missing_slots(state, view, node).as_slice() {
         [] => Ok(()),
@@ -163,12 +162,14 @@ pub fn keeps_all_slots(state: &ClusterState, view: &ClusterView, node: NodeId) -
     }
 }
 
-/// The best target of a switchover that names none: of the standbys in the synchronous set (of all, in `async` mode)
-/// that are fit and not held back by a tag or by maintenance, one with copies of all logical slots, then the preferred one, then the
-/// one that has replayed furthest, which will be writable first.
+/// Chooses the target of a switchover that specifies none.
+///
+/// Candidates are the standbys in the synchronous set (all standbys in `async` mode) that pass the checks and are not
+/// excluded by a tag or by maintenance. They are ranked by having all logical slots, then by priority, then by replay
+/// position, because the most advanced one becomes writable first.
 ///
 /// # Errors
-/// No standby will do; the text says of each why.
+/// No standby is eligible. The message gives the reason for each.
 pub fn choose_target(
     state: &ClusterState,
     view: &ClusterView,
@@ -219,12 +220,12 @@ pub fn choose_target(
 }
 
 impl super::Switchover {
-    /// Prefix of the request with which a primary leaves a full WAL volume.
+    /// The prefix of the request ID when a primary switches over because its WAL volume is full.
     pub const DISK_FULL: &str = "disk-full";
-    /// Prefix of the request with which a primary hands over before its machine stops.
+    /// The prefix of the request ID when a primary switches over because its machine is shutting down.
     pub const MACHINE_STOPS: &str = "machine-stops";
 
-    /// Whether the primary is about to stop anyway, so that a slow switchover is better than none.
+    /// Returns whether the primary is about to stop anyway, so that a slow switchover is better than none.
     #[must_use]
     pub fn is_emergency(&self) -> bool {
         [Self::DISK_FULL, Self::MACHINE_STOPS]

@@ -1,9 +1,10 @@
-//! A major upgrade: a new cluster beside this one, kept in step by logical replication until clients are led over, and back if they
-//! shall go back. This cluster's state is the only place that says which of the two serves.
+//! The replicated state of a major upgrade. A new cluster runs next to this one and follows it by logical replication
+//! until the cutover, after which replication is reversed for a rollback. Only this cluster's state decides which of
+//! the two serves clients.
 //!
-//! What the new cluster is to do with its clients follows from here ([`Upgrade::new_side`]); each change of it has a number, so that
-//! an order that arrives late is refused there. Where `pg_upgrade` makes the new cluster out of this one's files, this one stands still:
-//! see [`super::upgrade_in_place`].
+//! The new cluster's client admission is derived from it ([`Upgrade::new_side`]). Each change has a sequence number, so
+//! that the new cluster rejects delayed messages. If `pg_upgrade` converts this cluster's files instead, this cluster
+//! is stopped: see [`super::upgrade_in_place`].
 
 use super::apply::{Outcome, conflict};
 use super::{
@@ -15,43 +16,43 @@ use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The feature level from which on every agent knows upgrades and refused clients.
+/// The feature level from which every agent supports upgrades and client admission.
 pub const UPGRADE_LEVEL: u64 = 2;
-/// The longest text that is kept, characters.
+/// The maximum length of a stored message, in characters.
 const TEXT_MAX: usize = 2_000;
 
-/// How far it has come.
+/// The phase of a major upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UpgradePhase {
-    /// The new cluster is made.
+    /// The new cluster is being created.
     Building,
-    /// Its schema is made, and every table is copied.
+    /// The schema is being created in the new cluster, and the tables copied.
     Copying,
-    /// It follows this one, which serves.
+    /// The new cluster replicates from this one, which serves the clients.
     Following,
-    /// `pg_upgrade` has found nothing in its way.
+    /// The checks of `pg_upgrade` have passed.
     Ready,
     /// This cluster's primary shuts down, so that `pg_upgrade` can begin.
     Stopping,
-    /// `pg_upgrade` makes the new cluster's data out of this one's.
+    /// `pg_upgrade` is converting this cluster's data directory.
     Converting,
-    /// This one refuses its clients, and the new one gets the rest.
+    /// This cluster rejects clients while the new one catches up.
     CuttingOver,
-    /// The new one serves, and this one follows it.
+    /// The new cluster serves the clients, and this one replicates from it.
     Switched,
-    /// The new one refuses its clients, and this one gets the rest.
+    /// The new cluster rejects clients while this one catches up.
     RollingBack,
-    /// The new cluster is given up.
+    /// The new cluster is being removed.
     Aborting,
-    /// The way back is taken down.
+    /// Reverse replication is being removed.
     Finishing,
-    /// Only the new cluster is left.
+    /// Only the new cluster remains.
     Finished,
 }
 
 impl UpgradePhase {
-    /// For people.
+    /// Returns the name for display.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -71,7 +72,7 @@ impl UpgradePhase {
     }
 }
 
-/// What an operator wants next.
+/// An action that an operator requests for an upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UpgradeOrder {
@@ -79,48 +80,48 @@ pub enum UpgradeOrder {
     Rollback,
     Abort,
     Finish,
-    /// Takes effect at once, like its opposite.
+    /// Takes effect immediately, as does `Resume`.
     Pause,
     Resume,
 }
 
-/// One that is under way, or has led to a new cluster.
+/// A major upgrade that is in progress or has finished.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upgrade {
-    /// Of the request that began it.
+    /// The ID of the request that started the upgrade.
     pub id: RequestId,
     /// The new major version.
     pub to: u32,
-    /// Where its programs are, the same on every node; `None`: where they are found.
+    /// The directory of the new binaries, the same on every node; `None` to detect it.
     pub bin_dir: Option<String>,
-    /// The new cluster's ports are higher by this than those of this one.
+    /// The offset of the new cluster's ports from this cluster's.
     pub port_offset: u16,
-    /// Of the role that the two clusters use with each other.
+    /// The password of the role with which the two clusters connect to each other.
     pub password: Secret,
-    /// Clients wait while `pg_upgrade` makes the new data; `None`: these are copied and kept in step by logical replication.
+    /// Set if `pg_upgrade` converts the data while clients wait; `None` for logical replication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transfer: Option<Transfer>,
-    /// The first copy is one of files, which `pg_upgrade` converts, and not of rows.
+    /// Whether the initial copy is a file copy that `pg_upgrade` converts, instead of a row copy.
     #[serde(default, skip_serializing_if = "super::state::is_false")]
     pub copies_files: bool,
-    /// Since when clients wait for `pg_upgrade`.
+    /// When the downtime for `pg_upgrade` started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopped_at: Option<WallTime>,
-    /// On the way back from `pg_upgrade`: the nodes that have ended what belongs to the new cluster.
+    /// During a rollback after `pg_upgrade`, the nodes that have stopped their part of the new cluster.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub ended: BTreeSet<NodeId>,
     pub phase: UpgradePhase,
     pub since: WallTime,
     pub phase_since: WallTime,
-    /// An order that has not been carried out yet.
+    /// A request that has not been executed yet.
     pub order: Option<UpgradeOrder>,
-    /// Nothing is copied or followed for the time being.
+    /// Whether copying and replication are paused.
     pub paused: bool,
-    /// How often the new cluster was told what to do with its clients.
+    /// The sequence number of the new cluster's client admission.
     pub new_turn: u64,
-    /// What it is doing, why it does not get on, or why the last order came to nothing.
+    /// The current activity, the reason for a stall, or the reason why the last request failed.
     pub note: Option<String>,
-    /// How long nobody could write at the last change of sides, milliseconds.
+    /// The write downtime of the last cutover or rollback.
     pub pause_ms: Option<u64>,
     /// This and the following fields are set from level 3 on.
     #[serde(default, skip_serializing_if = "UpgradeOptions::is_empty")]
@@ -148,11 +149,11 @@ impl std::fmt::Debug for Upgrade {
     }
 }
 
-/// What happens to an upgrade.
+/// A change to a major upgrade.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "act", rename_all = "kebab-case")]
 pub enum UpgradeAct {
-    /// An operator's.
+    /// From an operator: starts an upgrade.
     Begin {
         to: u32,
         bin_dir: Option<String>,
@@ -165,33 +166,35 @@ pub enum UpgradeAct {
         #[serde(default, skip_serializing_if = "UpgradeOptions::is_empty")]
         options: UpgradeOptions,
     },
-    /// An operator's.
+    /// From an operator: requests an action.
     Order { order: UpgradeOrder },
-    /// The executor's. `turn`: that of this cluster's clients when the step was begun, so that what an earlier attempt has sent late
-    /// decides nothing.
+    /// From the executor: enters a phase. `turn` is this cluster's admission sequence number at the start of the step,
+    /// so that a delayed command of an earlier attempt is rejected.
     Reach {
         id: RequestId,
         epoch: Epoch,
         turn: u64,
         phase: UpgradePhase,
     },
-    /// The executor's, for people. `order_dropped`: what was ordered will not be tried again by itself.
+    /// From the executor: sets the status message. `order_dropped` clears the pending request, so that it is not
+    /// retried.
     Note {
         id: RequestId,
         text: String,
         order_dropped: bool,
         pause_ms: Option<u64>,
     },
-    /// The executor's: nothing of it is left on this cluster's servers.
+    /// From the executor: the aborted upgrade has been cleaned up on this cluster's servers.
     Gone { id: RequestId, epoch: Epoch },
-    /// The coordinator's: these have pledged to the next epoch, so no server of the old one can be writable.
+    /// From the coordinator: these voters have pledged to the next epoch, so no server of the old one can be writable.
     Stopped {
         id: RequestId,
         released: BTreeSet<NodeId>,
     },
-    /// A node's: its agent and server of the new cluster have ended, and its voice in the new cluster's lease has run out.
+    /// From a node: its agent and server of the new cluster have stopped, and its promise to the new cluster's lease
+    /// has expired.
     Ended { id: RequestId, node: NodeId },
-    /// From level 3 on.
+    /// Requires feature level 3.
     Update { id: RequestId, update: UpgradeUpdate },
 }
 
@@ -211,7 +214,7 @@ impl std::fmt::Debug for UpgradeAct {
 }
 
 impl Upgrade {
-    /// What the new cluster is to do with its clients.
+    /// Returns whether the new cluster must accept or reject clients.
     #[must_use]
     pub fn new_side(&self) -> Admission {
         let serves = matches!(
@@ -228,7 +231,7 @@ impl Upgrade {
         }
     }
 
-    /// Whether `to` may follow the present phase.
+    /// Returns whether the phase `to` may follow the current one.
     fn may_reach(&self, to: UpgradePhase) -> bool {
         use UpgradePhase::{
             Aborting, Building, Copying, CuttingOver, Finished, Finishing, Following, RollingBack, Switched,
@@ -240,7 +243,7 @@ impl Upgrade {
         match (self.phase, to) {
             (Building, Copying) | (Copying, Following) | (Following, Copying) => true,
             (Following, CuttingOver) => ordered(UpgradeOrder::Cutover),
-            // Done, or undone.
+            // The cutover or rollback was completed or reverted.
             (CuttingOver, Switched | Following) | (RollingBack, Following | Switched) => true,
             (Switched, RollingBack) => ordered(UpgradeOrder::Rollback),
             (Building | Copying | Following, Aborting) => ordered(UpgradeOrder::Abort),
@@ -428,7 +431,7 @@ impl ClusterState {
         Ok(Applied::Done)
     }
 
-    /// Whether an abort is pending, which the result of a step that was already running must not clear. Agents of lower
+    /// Returns whether an abort is pending that the result of an already running step must not clear. Agents of lower
     /// levels do clear it, and every node must reach the same state.
     fn has_lasting_abort(&self) -> bool {
         self.level >= super::UPGRADE_GATE_LEVEL
@@ -451,7 +454,7 @@ impl ClusterState {
         self.enter(id, phase, at)
     }
 
-    /// Nobody asks here whether that phase may follow.
+    /// Enters `phase`. The caller must have checked that the transition is allowed.
     pub(super) fn enter(&mut self, id: &RequestId, phase: UpgradePhase, at: WallTime) -> Outcome {
         let refused_now = self.clients.refused.clone();
         let keeps_abort = self.has_lasting_abort();
@@ -472,7 +475,7 @@ impl ClusterState {
             UpgradePhase::Copying | UpgradePhase::Following if keeps_abort => {}
             _ => upgrade.order = None,
         }
-        // Of a step that is undone its reason is kept.
+        // Keep the message of a reverted step, because it gives the reason.
         if !matches!(
             (before, phase),
             (UpgradePhase::CuttingOver, UpgradePhase::Following)
@@ -502,7 +505,8 @@ impl ClusterState {
         if phase == UpgradePhase::Aborting {
             self.upgrades_given_up.push(id.clone());
         }
-        // With each step, also where nothing changes for clients: what an earlier attempt has sent late must not end a later one.
+        // Increment the sequence number with every phase, even if admission is unchanged, so that a delayed command of
+        // an earlier attempt cannot complete a later one.
         let turn = self.clients.turn + 1;
         self.set_clients(Admission { turn, refused }, at);
         self.record(

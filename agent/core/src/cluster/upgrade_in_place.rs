@@ -1,7 +1,8 @@
-//! A major upgrade by `pg_upgrade`: clients wait while one node makes the new version's data directory out of this cluster's files.
+//! A major upgrade with `pg_upgrade`: clients wait while one node converts this cluster's data directory to the new
+//! version.
 //!
-//! Until [`UpgradePhase::Switched`] is in the log only this cluster can serve, and from then on only the new one. In between no server of
-//! either takes writes. Every node but that one keeps its old data as they are: they are the way back.
+//! Only this cluster can serve clients until [`UpgradePhase::Switched`] is in the log, and only the new one afterward.
+//! During the conversion, neither accepts writes. All other nodes keep their old data unchanged, for a rollback.
 
 use super::apply::{Outcome, conflict};
 use super::upgrade::{no_upgrade, not_now};
@@ -11,21 +12,21 @@ use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// How files come into the new data directory, in the words of `pg_upgrade`.
+/// The file transfer mode of `pg_upgrade`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Transfer {
-    /// Both share them. The old server must never start on them again once the new one has.
+    /// Hard links. The old server must never start on the files once the new one has.
     Link,
-    /// Copies that take no room until one of them changes, where the file system can do that.
+    /// Copy-on-write clones, if the file system supports them.
     Clone,
     Copy,
-    /// The new one gets them, and the old server has none from then on. The quickest where there are many.
+    /// Moves the files, so that the old server has none. The fastest mode with many files.
     Swap,
 }
 
 impl Transfer {
-    /// `pg_upgrade` has it as an option.
+    /// Returns the name of the `pg_upgrade` option.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -36,7 +37,7 @@ impl Transfer {
         }
     }
 
-    /// Whether the old server can never start again on its files once the new one has.
+    /// Returns whether the old server can never start on its files again once the new one has.
     #[must_use]
     pub fn takes_files(self) -> bool {
         matches!(self, Transfer::Link | Transfer::Swap)
@@ -50,7 +51,7 @@ impl Upgrade {
             (Building, Ready) | (Ready, Building) => true,
             (Ready, Stopping) => self.order == Some(UpgradeOrder::Cutover),
             (Switched, UpgradePhase::Finished) => self.order == Some(UpgradeOrder::Finish),
-            // Done, or undone.
+            // The conversion was completed or reverted.
             (Converting, Switched) | (Stopping | Converting, Building) => true,
             _ => false,
         }
@@ -58,7 +59,7 @@ impl Upgrade {
 }
 
 impl ClusterState {
-    /// The phase of an upgrade for which this cluster stands still: nobody is promoted.
+    /// Returns the phase of an upgrade that has stopped this cluster, if any. No node may then be promoted.
     #[must_use]
     pub fn stands_still(&self) -> Option<UpgradePhase> {
         use UpgradePhase::{Converting, Finished, RollingBack, Stopping, Switched};
@@ -74,8 +75,8 @@ impl ClusterState {
         stands.then_some(upgrade.phase)
     }
 
-    /// Whether another version's server has written to the files of `node`, which was the primary until then: nothing that was told of
-    /// them counts any more, and the node is copied anew.
+    /// Returns whether the new version's server has written to the files of `node`, the former primary. Its earlier
+    /// positions then no longer count, and it must be reinitialized.
     #[must_use]
     pub fn gave_its_files_away(&self, node: NodeId) -> bool {
         let upgrade = self.upgrade.as_ref();
@@ -88,7 +89,8 @@ impl ClusterState {
             })
     }
 
-    /// No server takes writes that could be asked to do something first: all but a cutover takes effect at once.
+    /// Applies an operator's request. With `pg_upgrade`, no writable server has work to do first, so only a cutover and
+    /// a finish that needs a backup are left to the executor.
     pub(super) fn order_upgrade_in_place(&mut self, order: UpgradeOrder, at: WallTime) -> Outcome {
         use UpgradePhase::{
             Aborting, Building, Converting, Finished, Ready, RollingBack, Stopping, Switched,
@@ -151,7 +153,8 @@ impl ClusterState {
         self.enter(id, UpgradePhase::Converting, at)
     }
 
-    /// Without a majority of its agents the new cluster has no lease, and nobody there can write.
+    /// Records that `node` has stopped its part of the new cluster. Once a majority has, the new cluster has no lease
+    /// and cannot write, so the rollback proceeds.
     pub(super) fn new_side_ended(&mut self, id: &RequestId, node: NodeId, at: WallTime) -> Outcome {
         let upgrade = self.upgrade_of(id)?;
         if upgrade.phase != UpgradePhase::RollingBack || !upgrade.ended.insert(node) {

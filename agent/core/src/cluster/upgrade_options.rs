@@ -1,4 +1,4 @@
-//! The parts of a major upgrade that need feature level 3: its options, its health, and the ports that lead to each cluster.
+//! The parts of a major upgrade that need feature level 3: its options, its replication health and port forwarding.
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, Inheritance, Upgrade, UpgradePhase};
@@ -21,16 +21,17 @@ pub struct UpgradeOptions {
     pub replaces: bool,
     /// `finish` waits for a verified backup of the new cluster.
     pub backs_up: bool,
-    /// The least values of the new servers' parameters.
+    /// Minimum values for the new servers' parameters.
     pub parameters: BTreeMap<String, u64>,
     /// The `initdb` options that reproduce the old cluster's locale and WAL segment size.
     pub initdb: Vec<String>,
-    /// May log in to the new standbys before the cutover.
+    /// A role that may log in to the new standbys before the cutover.
     pub preview_role: Option<String>,
 }
 
 impl UpgradeOptions {
-    /// Whether an earlier release, or a cluster with outdated agents, started the upgrade.
+    /// Returns whether the options are unset, because an earlier release or a cluster with outdated agents started the
+    /// upgrade.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == UpgradeOptions::default()
@@ -45,11 +46,11 @@ pub struct UpgradeHealth {
     pub lag_bytes: Option<u64>,
     /// The error that stops replication, with its table if the server log names one.
     pub error: Option<String>,
-    /// `None` while the old cluster has the clients.
+    /// `None` while the old cluster serves the clients.
     pub can_roll_back: Option<bool>,
 }
 
-/// A change that leaves the phase as it is.
+/// A change to an upgrade that does not affect its phase.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UpgradeUpdate {
@@ -63,7 +64,7 @@ pub enum UpgradeUpdate {
 }
 
 impl Upgrade {
-    /// Whether the operator has accepted the difference `name`. A trailing `*` matches any rest.
+    /// Returns whether the operator has accepted the difference `name`. A trailing `*` matches any suffix.
     #[must_use]
     pub fn accepts(&self, name: &str) -> bool {
         self.accepted
@@ -74,20 +75,21 @@ impl Upgrade {
             })
     }
 
-    /// `None` when nothing is replicated.
+    /// Returns the replication health; `None` when nothing is replicated.
     #[must_use]
     pub fn current_health(&self) -> Option<&UpgradeHealth> {
         let ended = matches!(self.phase, UpgradePhase::Finished | UpgradePhase::Aborting);
         self.health.as_ref().filter(|_| !ended)
     }
 
-    /// The port that reaches an old server even while its own port leads to the new one. See `docs/safety.md`.
+    /// Returns the port that reaches an old server even while its usual port is forwarded to the new one. See
+    /// `docs/safety.md`.
     #[must_use]
     pub fn bypass_port(&self, old_port: u16) -> Option<u16> {
         old_port.checked_add(self.port_offset.checked_mul(2)?)
     }
 
-    /// The port at which agents and standbys reach an old server now.
+    /// Returns the port at which agents and standbys currently reach an old server.
     #[must_use]
     pub fn internal_port(&self, old_port: u16) -> Option<u16> {
         use UpgradePhase::{Finishing, RollingBack, Switched};
@@ -103,7 +105,7 @@ impl Upgrade {
 }
 
 impl ClusterState {
-    /// Where the other members reach the server of `node`.
+    /// Returns the address at which the other members reach the server of `node`.
     #[must_use]
     pub fn replication_address(&self, node: NodeId) -> Option<(&str, u16)> {
         let (host, port) = self.members.get(&node)?.server()?;

@@ -1,25 +1,27 @@
+//! The voter sets of the lease, which follow the Raft membership.
+
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The sets of voters whose majorities support a lease.
+/// The voter sets whose majorities support a lease.
 ///
-/// While the Raft group changes its membership there is more than one, and a renewal or a release needs a majority
-/// of *each*. An old set is dropped only when the holder has said that it renews by the newest one
-/// ([`LeaseVoters::settle`]): otherwise a holder that lags behind by two changes could renew by a set that need not
-/// meet the one its successor asked.
+/// During a membership change there are several, and a renewal or a release needs a majority of *each*. An old set is
+/// dropped only when the lease holder reports that the newest one supports its lease ([`LeaseVoters::settle`]).
+/// Otherwise, a holder that is two changes behind could renew with a majority that does not intersect the one that
+/// released its epoch.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseVoters {
     /// The Raft log index of the newest membership.
     pub version: u64,
     /// Oldest first; the last one or two are the current membership.
     pub sets: Vec<BTreeSet<NodeId>>,
-    /// How many sets at the end of `sets` make up the current membership: two while Raft itself is in between.
+    /// How many sets at the end of `sets` make up the current membership: two during a Raft joint configuration.
     pub current: usize,
 }
 
 impl LeaseVoters {
-    /// Takes over a membership that Raft has committed at `version`.
+    /// Adopts the membership that Raft committed at `version`. With `keep_old`, earlier sets still need a majority too.
     pub fn install(&mut self, version: u64, membership: &[BTreeSet<NodeId>], keep_old: bool) {
         if !keep_old {
             self.sets.clear();
@@ -30,7 +32,8 @@ impl LeaseVoters {
         self.version = version;
     }
 
-    /// Drops the sets that are no longer part of the membership; `version` must be the newest.
+    /// Drops the sets that are no longer part of the membership. Returns `false`, and changes nothing, unless `version`
+    /// is the latest.
     pub fn settle(&mut self, version: u64) -> bool {
         if version != self.version {
             return false;
@@ -39,13 +42,13 @@ impl LeaseVoters {
         true
     }
 
-    /// Whether sets of an older membership are still waited for.
+    /// Returns whether sets of an older membership still need a majority.
     #[must_use]
     pub fn unsettled(&self) -> bool {
         self.sets.len() > self.current
     }
 
-    /// Whether `nodes` hold a majority in every set. Never true while no set is known.
+    /// Returns whether `nodes` include a majority of every set. Returns `false` if there are no sets.
     #[must_use]
     pub fn majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
         !self.sets.is_empty()
@@ -65,7 +68,7 @@ impl LeaseVoters {
             .any(|set| set.contains(&node))
     }
 
-    /// Every node that is a voter in some set.
+    /// Returns every node that is a voter in some set.
     #[must_use]
     pub fn all(&self) -> BTreeSet<NodeId> {
         self.sets.iter().flatten().copied().collect()
@@ -93,7 +96,7 @@ mod tests {
         assert!(voters.majority(&set(&[2, 3, 4])));
         assert!(
             !voters.settle(2),
-            "an answer to an older membership settles nothing"
+            "a confirmation for an older membership drops nothing"
         );
         assert!(voters.settle(3));
         assert!(voters.majority(&set(&[4, 5])));

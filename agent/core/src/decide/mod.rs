@@ -1,4 +1,4 @@
-//! The two pure functions that decide: [`node::decide`] for one PostgreSQL, [`cluster::decide`] for the cluster.
+//! The two pure decision functions: [`node::decide`] for one server, and [`cluster::decide`] for the cluster.
 
 pub mod cluster;
 pub mod node;
@@ -9,21 +9,21 @@ use crate::time::MonoTime;
 use crate::view::NodeReport;
 use serde::{Deserialize, Serialize};
 
-/// What a decision came to.
+/// The result of a decision function.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Decision<A> {
-    /// The rule that fired, a stable kebab-case id.
+    /// The stable kebab-case ID of the rule that applied.
     pub rule: String,
-    /// What to do now, in order.
+    /// The actions to execute, in order.
     pub actions: Vec<A>,
-    /// The gates that were looked at: what `pgctl explain` prints.
+    /// The checks that were evaluated, which `pgctl explain` prints.
     pub reasons: Vec<Reason>,
-    /// When to look again even if nothing happens, and why.
+    /// When to decide again even if nothing changes, and why.
     pub wake_at: Option<(MonoTime, String)>,
 }
 
 impl<A> Decision<A> {
-    /// Nothing to do.
+    /// Creates a decision without actions.
     #[must_use]
     pub fn rest(rule: &str) -> Decision<A> {
         Decision {
@@ -34,7 +34,7 @@ impl<A> Decision<A> {
         }
     }
 
-    /// One thing to do.
+    /// Creates a decision with one action.
     #[must_use]
     pub fn act(rule: &str, action: A) -> Decision<A> {
         Decision {
@@ -43,7 +43,7 @@ impl<A> Decision<A> {
         }
     }
 
-    /// Nothing to do before a gate opens.
+    /// Creates a decision that waits for a blocked check.
     #[must_use]
     pub fn wait(rule: &str, reason: Reason) -> Decision<A> {
         Decision {
@@ -52,21 +52,21 @@ impl<A> Decision<A> {
         }
     }
 
-    /// The same with another gate shown.
+    /// Adds a check to the explanation.
     #[must_use]
     pub fn because(mut self, reason: Reason) -> Decision<A> {
         self.reasons.push(reason);
         self
     }
 
-    /// The same with another thing to do afterwards.
+    /// Appends an action.
     #[must_use]
     pub fn then(mut self, action: A) -> Decision<A> {
         self.actions.push(action);
         self
     }
 
-    /// The same with a time to look again.
+    /// Sets the time at which to decide again.
     #[must_use]
     pub fn again(mut self, at: MonoTime, why: &str) -> Decision<A> {
         self.wake_at = Some((at, why.to_owned()));
@@ -74,7 +74,7 @@ impl<A> Decision<A> {
     }
 }
 
-/// Whether unarchived WAL takes more space on a node than is still free. Assumes the default segment size.
+/// Returns whether unarchived WAL takes more space on a node than is still free. Assumes the default segment size.
 fn is_filling_up(report: &NodeReport) -> bool {
     let free = report.pg.as_ref().and_then(|pg| pg.vitals.wal_disk()?.free_bytes);
     free.zip(report.archive.as_ref())

@@ -5,14 +5,14 @@
 pub struct Candidate {
     pub name: String,
     pub is_primary: bool,
-    /// It already uses the old ports.
+    /// Whether the node already uses the old ports.
     pub has_moved: bool,
-    /// Its agent reports, and its server, if it has one, serves or streams.
+    /// Whether its agent reports and its server, if it has one, serves clients or streams.
     pub is_healthy: bool,
 }
 
-/// The node for which `me` must wait; `None` if it may move. One node moves at a time, the primary last, and only while all
-/// others are healthy: a move must never cost the majority.
+/// Returns the node for which `me` must wait; `None` if it may move. One node moves at a time, the primary last, and
+/// only while all others are healthy, so that a move never costs the majority.
 #[must_use]
 pub fn waits_for<'a>(members: &'a [Candidate], me: &str) -> Option<&'a str> {
     let unhealthy = members

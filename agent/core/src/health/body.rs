@@ -1,4 +1,5 @@
-//! The JSON bodies. Field names are Patroni's where Patroni has the fact; what is our own stands under `pgctl`.
+//! JSON response bodies. Fields use Patroni's names where Patroni has an equivalent; the others are under the `pgctl`
+//! key.
 
 use super::checks::Facts;
 use super::{HealthSnapshot, Instants, patroni_bodies};
@@ -11,7 +12,7 @@ use serde_json::{Map, Value, json};
 /// Even the times of these are not shown without authentication.
 const PRIVATE_EVENTS: [&str; 3] = ["access-", "invitation-", "passwords-"];
 
-/// All about this node; `shut` is the condition that made the answer a 503.
+/// Describes this node. `shut` is the check that caused a 503, if any.
 pub(super) fn node(snapshot: &HealthSnapshot, now: Instants, shut: Option<&Reason>) -> Value {
     let facts = Facts { snapshot, now };
     let state = &snapshot.state;
@@ -142,7 +143,7 @@ fn replication_state(standby: &StandbyView) -> &'static str {
     }
 }
 
-/// The members, in the form of Patroni's `/cluster`.
+/// Lists the members in the format of Patroni's `/cluster`.
 pub(super) fn cluster(snapshot: &HealthSnapshot, now: Instants) -> Value {
     let facts = Facts { snapshot, now };
     let members: Vec<Value> = snapshot
@@ -177,8 +178,8 @@ fn scheduled_restart(snapshot: &HealthSnapshot, node: NodeId) -> Option<Value> {
     Some(json!({ "schedule": patroni_bodies::time(order.due?) }))
 }
 
-/// The assessment, the running procedures and the latest events. Their texts are left out: they can quote SQL, paths and
-/// user names.
+/// Returns the safety assessment, the running procedures and the latest events. Message texts are omitted because they
+/// can quote SQL, paths and user names.
 pub(super) fn safety(snapshot: &HealthSnapshot, now: Instants) -> Value {
     let state = &snapshot.state;
     let max_age = Facts { snapshot, now }.max_age();
@@ -302,7 +303,7 @@ fn member_row(facts: &Facts<'_>, node: NodeId, member: &Member) -> Value {
     Value::Object(row)
 }
 
-/// The epochs, oldest first.
+/// Lists the epochs, oldest first.
 pub(super) fn history(snapshot: &HealthSnapshot) -> Value {
     let rows = snapshot.state.history.iter().map(|record| {
         json!({
@@ -320,7 +321,7 @@ pub(super) fn history(snapshot: &HealthSnapshot) -> Value {
     Value::Array(rows.collect())
 }
 
-/// The cluster's settings.
+/// Returns the cluster settings with secrets redacted.
 pub(super) fn settings(snapshot: &HealthSnapshot) -> Value {
     let mut settings = serde_json::to_value(&snapshot.state.settings).unwrap_or(Value::Null);
     crate::redact::json(&mut settings);
@@ -344,7 +345,7 @@ fn role(witness: bool, pg: Option<&PgObservation>) -> &'static str {
     }
 }
 
-/// The word that Patroni's `state` has for a server's condition.
+/// Maps a server's state to Patroni's `state` value.
 fn patroni_state(server: &Server) -> &'static str {
     match server {
         Server::NoData | Server::Down => "stopped",

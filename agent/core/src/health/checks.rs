@@ -1,4 +1,4 @@
-//! The conditions behind each status code, as reasons with ids of their own.
+//! The checks behind each status code. Each failed check is a [`Reason`] with its own ID.
 
 use super::last_known::Streaming;
 use super::{Endpoint, HealthSnapshot, Instants, Query};
@@ -9,11 +9,11 @@ use crate::units::{Size, Span};
 use crate::view::{Server, StandbyView};
 use std::time::Duration;
 
-/// A look at the server, or a turn of the loop, older than this is no longer believed: 3 s, or the length of the lease
-/// where that is longer.
+/// The age beyond which a server probe or loop iteration is stale. If the lease duration is longer, it is used instead.
 pub const PROBE_MAX_AGE: Duration = Duration::from_secs(3);
 
-/// `/primary` turns 503 this part of the lease before its end (one tenth): a client that is told yes still gets there.
+/// `/primary` returns 503 during the last tenth of the lease, so that a client that got a 200 has time to reach the
+/// server.
 pub const LEASE_MARGIN_PART: u32 = 10;
 
 /// How long a standby stays eligible for readers after it last streamed, during a change of primary or slow probes.
@@ -21,7 +21,7 @@ const READER_GRACE: Duration = Duration::from_secs(30);
 
 type Check = Result<(), Reason>;
 
-/// The first condition of `endpoint` that is not met; `None` if all are and the answer is 200.
+/// Returns the first check of `endpoint` that fails, or `None` if the response is 200.
 pub(super) fn first_shut(
     endpoint: Endpoint,
     query: &Query,
@@ -33,7 +33,7 @@ pub(super) fn first_shut(
         return Some(reason);
     }
     let met = match endpoint {
-        // There is one primary, whatever tags it has: as with Patroni, they choose among standbys.
+        // As in Patroni, tags only select among standbys and do not apply to the primary.
         Endpoint::Primary => facts.primary(),
         Endpoint::Leader => facts.leader(),
         Endpoint::StandbyLeader => facts.leads_site().map(drop),
@@ -64,19 +64,19 @@ fn shut(id: &str, found: impl Into<String>) -> Reason {
     Reason::shut(id, found, "")
 }
 
-/// A snapshot at an instant, and what can be asked of it.
+/// A snapshot and the time of the request. The methods evaluate the individual checks.
 pub(super) struct Facts<'a> {
     pub(super) snapshot: &'a HealthSnapshot,
     pub(super) now: Instants,
 }
 
 impl<'a> Facts<'a> {
-    /// The oldest age at which a probe or the loop's last turn is believed.
+    /// Returns the age beyond which a probe or a loop iteration is stale.
     pub(super) fn max_age(&self) -> Duration {
         PROBE_MAX_AGE.max(self.snapshot.state.settings.timing.lease())
     }
 
-    /// How long ago the server was last looked at.
+    /// Returns the time since the server was last probed.
     pub(super) fn probe_age(&self) -> Option<Duration> {
         self.snapshot
             .probe
@@ -84,12 +84,12 @@ impl<'a> Facts<'a> {
             .map(|probe| self.now.mono.since(probe.at))
     }
 
-    /// How long ago the loop last came round.
+    /// Returns the time since the driver loop's latest iteration.
     pub(super) fn loop_age(&self) -> Duration {
         self.now.mono.since(self.snapshot.heartbeat)
     }
 
-    /// Time left of the lease, if this node holds the one of the newest epoch; zero once it is over.
+    /// Returns the remaining lease time (zero after expiration) if this node holds the lease of the latest epoch.
     pub(super) fn lease_left(&self) -> Option<Duration> {
         let state = &self.snapshot.state;
         let lease = self.snapshot.lease?;
@@ -97,7 +97,7 @@ impl<'a> Facts<'a> {
         mine.then(|| self.now.reading.until_any(lease.deadline))
     }
 
-    /// The server as the newest look showed it, if that look is new enough to be believed.
+    /// Returns the server state from the latest probe, unless that probe is stale.
     pub(super) fn fresh_server(&self) -> Result<&'a Server, Reason> {
         const ID: &str = "probe-is-fresh";
         let Some(probe) = &self.snapshot.probe else {
@@ -117,7 +117,6 @@ impl<'a> Facts<'a> {
         Ok(&probe.pg.server)
     }
 
-    /// Whether this node is a witness.
     pub(super) fn is_witness(&self) -> bool {
         let member = self.snapshot.state.members.get(&self.snapshot.node);
         member.is_some_and(|member| member.kind == MemberKind::Witness)
@@ -147,7 +146,7 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// Where no client is let in, none is to be sent.
+    /// Fails while the cluster rejects connections, so that load balancers send no clients.
     fn lets_clients_in(&self) -> Check {
         match &self.snapshot.state.clients.refused {
             None => Ok(()),
@@ -195,7 +194,8 @@ impl<'a> Facts<'a> {
         Ok(())
     }
 
-    /// Its server, on the node that receives from another site for the whole cluster.
+    /// Returns the server's state if this node is the standby leader, which streams from the source cluster on behalf
+    /// of the others.
     pub(super) fn leads_site(&self) -> Result<&'a StandbyView, Reason> {
         const ID: &str = "receives-from-another-site";
         let state = &self.snapshot.state;
@@ -213,8 +213,10 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// Only for a lease holder that has committed in this epoch. A slow or rejected probe does not show that clients are
-    /// affected, and they have no other node to use. If the server is hung, the agent fences it.
+    /// Returns whether the primary is read-only. Call this only for a lease holder that has committed in this epoch.
+    ///
+    /// A slow or rejected probe is tolerated: it does not show that clients are affected, and they have no other node
+    /// to use. If the server is hung, the agent fences it.
     fn primary_is_read_only(&self) -> Result<bool, Reason> {
         match self.fresh_server()? {
             Server::Primary(primary) => Ok(primary.read_only),
@@ -233,7 +235,7 @@ impl<'a> Facts<'a> {
             .is_some_and(|probe| !probe.pg.vitals.postmaster.is_late())
     }
 
-    /// The standby's last streaming state, while a change of primary can explain an interruption.
+    /// Returns the standby's last streaming state for as long as a change of primary can explain an interruption.
     fn reader_grace(&self) -> Option<Streaming> {
         let state = &self.snapshot.state;
         let last = self.snapshot.last_known.streaming?;
@@ -347,7 +349,7 @@ impl<'a> Facts<'a> {
     }
 
     fn loop_turns(&self) -> Check {
-        // Who paused the automation may be debugging the agent: nothing shall restart it under their hands.
+        // An operator who paused automation may be debugging the agent, so a liveness probe must not get it restarted.
         if self.snapshot.state.pause.is_some() || self.loop_age() <= self.max_age() {
             return Ok(());
         }
@@ -419,13 +421,13 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// The furthest end of the primary's WAL that this node heard of: by the holder's report, or by its own walreceiver.
+    /// Returns the primary's highest known end of WAL, from the lease holder's report or from the local WAL receiver.
     pub(super) fn primary_end(&self, standby: &StandbyView) -> Option<Lsn> {
         let told = standby.receiver.as_ref().map(|receiver| receiver.latest_end);
         self.holder_end().max(told)
     }
 
-    /// The end of the WAL of the running primary, as its last report tells.
+    /// Returns the end of WAL from the lease holder's latest report, if its server is a primary.
     pub(super) fn holder_end(&self) -> Option<Lsn> {
         let (_, report) = self.snapshot.view.reports.get(&self.snapshot.state.holder?)?;
         match &report.pg.as_ref()?.server {
@@ -434,7 +436,7 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// Whether commits of the newest epoch may wait for this node.
+    /// Returns whether commits of the latest epoch may wait for this node.
     pub(super) fn in_synchronous_set(&self) -> bool {
         let rule = self.snapshot.state.sync_rule();
         rule.is_some_and(|rule| rule.k > 0 && rule.members.contains(&self.snapshot.node))
@@ -453,7 +455,7 @@ fn streams(standby: &StandbyView) -> Check {
     }
 }
 
-/// A server's condition in a few words.
+/// Describes a server's state in a few words.
 pub(super) fn condition(server: &Server) -> String {
     match server {
         Server::NoData => "not initialized".to_owned(),

@@ -1,50 +1,52 @@
-/// What a path asks.
+//! The HTTP endpoints and their paths.
+
+/// An HTTP endpoint. Health checks return 200 if their condition holds, and 503 otherwise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Endpoint {
-    /// Would a write be accepted here, now?
+    /// This node currently accepts writes.
     Primary,
-    /// Does this node hold the lease, whether or not its clients are let in yet?
+    /// This node holds the lease, even if it does not accept clients yet.
     Leader,
-    /// Is this the leader of a standby cluster? There are none: always 503.
+    /// This node is the leader of a standby cluster.
     StandbyLeader,
-    /// Is this a running standby, near enough to the primary?
+    /// This node is a running standby within the requested lag limit.
     Replica,
-    /// Can this node be read from: the primary or a standby?
+    /// This node can serve reads, as the primary or as a standby.
     ReadOnly,
-    /// A standby of the synchronous set that streams?
+    /// This node is a streaming standby in the synchronous set.
     Sync,
-    /// A standby outside of the synchronous set?
+    /// This node is a standby outside the synchronous set.
     Async,
-    /// The same as [`Endpoint::Sync`]: our synchronous sets are quorums.
+    /// The same as [`Endpoint::Sync`], because pgctl's synchronous sets are always quorums.
     Quorum,
-    /// The primary, or a standby of the synchronous set?
+    /// This node is the primary, or a standby in the synchronous set.
     ReadOnlySync,
     /// The same as [`Endpoint::ReadOnlySync`].
     ReadOnlyQuorum,
-    /// Does the server answer?
+    /// The server responds.
     Health,
-    /// Does the agent's loop turn?
+    /// The agent's control loop is running.
     Liveness,
-    /// Is this node of use: the primary, or a standby that streams and keeps up?
+    /// This node is the primary, or a streaming standby within the lag limit.
     Readiness,
-    /// All about this node, always 200.
+    /// The status of this node; always 200.
     Node,
-    /// The members.
+    /// The list of members.
     Cluster,
-    /// The epochs.
+    /// The list of epochs.
     History,
     /// The cluster's settings.
     Config,
-    /// For Prometheus.
+    /// Prometheus metrics.
     Metrics,
     /// Which failures the cluster would survive.
     Safety,
-    /// A page for people.
+    /// The HTML status page.
     Ui,
 }
 
 impl Endpoint {
-    /// Every path that is answered, with `/primary` for the plain `/`.
+    /// All valid paths. `/` is an alias of `/primary`.
     pub const PATHS: [&str; 27] = [
         "/",
         "/primary",
@@ -75,7 +77,7 @@ impl Endpoint {
         "/standby_leader",
     ];
 
-    /// The endpoint of a path; one slash at its end is forgiven.
+    /// Returns the endpoint for a path. One trailing slash is ignored.
     #[must_use]
     pub fn of_path(path: &str) -> Option<Endpoint> {
         let path = if path.len() > 1 {
@@ -84,7 +86,7 @@ impl Endpoint {
             path
         };
         Some(match path {
-            // The last is an old name that load balancers still ask for.
+            // `/master` is an old name that load balancers still use.
             "/" | "/primary" | "/read-write" | "/master" => Endpoint::Primary,
             "/leader" => Endpoint::Leader,
             "/standby-leader" | "/standby_leader" => Endpoint::StandbyLeader,

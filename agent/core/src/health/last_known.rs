@@ -1,4 +1,4 @@
-//! Facts from earlier probes, which let the health checks tolerate a slow probe or a change of primary.
+//! State retained from earlier probes, which lets the health checks tolerate a slow probe or a change of primary.
 
 use super::HealthSnapshot;
 use crate::ids::Epoch;
@@ -27,7 +27,7 @@ pub(super) struct Streaming {
 }
 
 impl LastKnown {
-    /// The value for the snapshot that follows `snapshot`.
+    /// Computes the value for the snapshot that follows `snapshot`.
     #[must_use]
     pub fn after(snapshot: &HealthSnapshot) -> LastKnown {
         let Some(probe) = &snapshot.probe else {

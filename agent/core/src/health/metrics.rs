@@ -1,4 +1,5 @@
-//! `/metrics`, in Prometheus' text format. Names end in their unit; every series carries the labels `scope` and `name`.
+//! `/metrics`, in the Prometheus text format. Names end in their unit, and every series has the labels `scope` and
+//! `name`.
 
 use super::checks::Facts;
 use super::page::{Page, count, seconds, truth};
@@ -9,7 +10,7 @@ use crate::view::{Server, StandbyConnection, StandbyView};
 use crate::vitals::{Disk, Pulse, Vitals};
 use std::time::Duration;
 
-/// All series of this node.
+/// Renders all series of this node.
 pub(super) fn text(snapshot: &HealthSnapshot, now: Instants) -> String {
     let facts = Facts { snapshot, now };
     let mut page = Page::new(&snapshot.state.name, &snapshot.name);
@@ -102,7 +103,7 @@ fn procedures(page: &mut Page, facts: &Facts<'_>) {
     );
 }
 
-/// After a cutover, the old HTTP port leads to the new cluster, so both clusters report these.
+/// Both clusters report these series, because the old HTTP port leads to the new cluster after a cutover.
 fn upgrade(page: &mut Page, facts: &Facts<'_>) {
     let state = &facts.snapshot.state;
     let health = match (&state.upgrade, &state.predecessor) {
@@ -206,7 +207,7 @@ fn server(page: &mut Page, facts: &Facts<'_>) {
             );
             let state = &facts.snapshot.state;
             let name = |standby: &StandbyConnection| {
-                // Its name in the cluster: the one that it connects under is another in each epoch.
+                // Label by member name, because a standby's `application_name` changes with each epoch.
                 let member = state
                     .members
                     .iter()

@@ -1,11 +1,11 @@
-//! Answers to the HTTP endpoints: what a load balancer, a probe or a monitor is told, worked out at the moment it asks.
+//! Responses of the HTTP endpoints for load balancers, probes and monitoring.
 //!
-//! Everything here is a function of one [`HealthSnapshot`] and the time of the request. Nothing is answered from a
-//! verdict that somebody stored earlier, so a hung loop, a hung server or a lease that is no longer renewed turns a 200
-//! into a 503 by the mere passing of time.
+//! Each response is computed from one [`HealthSnapshot`] and the time of the request, never from a stored result. A
+//! hung loop, a hung server or a lease that is no longer renewed therefore turns a 200 into a 503 without any further
+//! update.
 //!
-//! Paths, parameters and status codes are those of Patroni's REST API, so that existing HAProxy files keep working;
-//! `docs/http.md` lists them, and where the meaning is stricter.
+//! Paths, parameters and status codes follow Patroni's REST API, so that existing HAProxy configurations keep working.
+//! `docs/http.md` lists them and notes where pgctl is stricter.
 
 mod body;
 mod checks;
@@ -35,20 +35,20 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long this node's writes of the Raft log take until they are safe on disk.
+/// The time that this node takes to flush a Raft log write to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogWrites {
-    /// The last one.
+    /// The duration of the latest write.
     pub last: Duration,
-    /// The 99th percentile, by nearest rank, of the newest ones: at most [`LogWrites::KEPT`].
+    /// The 99th percentile (nearest rank) of the last [`LogWrites::KEPT`] writes.
     pub p99: Duration,
 }
 
 impl LogWrites {
-    /// How many writes the percentile is of.
+    /// The maximum number of writes from which the percentile is computed.
     pub const KEPT: usize = 256;
 
-    /// Of the times of the newest writes, the newest last.
+    /// Summarizes write durations, given oldest first. Returns `None` if there are none.
     #[must_use]
     pub fn of(times: impl IntoIterator<Item = Duration>) -> Option<LogWrites> {
         let mut times: Vec<Duration> = times.into_iter().collect();
@@ -62,35 +62,35 @@ impl LogWrites {
     }
 }
 
-/// All that the HTTP answers of one node are made of. The driver publishes a new one with every look at the server,
-/// every turn of its loop and every renewal of the lease; cloning it is cheap.
+/// All inputs of a node's HTTP responses. The driver publishes a new snapshot after every server probe, loop iteration
+/// and lease renewal. Cloning is cheap.
 #[derive(Debug, Clone)]
 pub struct HealthSnapshot {
-    /// This node's number.
+    /// This node's ID.
     pub node: NodeId,
-    /// This node's name, known before the cluster's state is.
+    /// This node's name, which is available before the replicated state is.
     pub name: String,
     /// The newest replicated state that this node has applied.
     pub state: Arc<ClusterState>,
     /// A node that was down during its removal does not find it in `state`.
     pub membership: Membership,
-    /// The newest look at this node's own PostgreSQL; `None` on a witness, and before the first look.
+    /// The latest probe of the local server; `None` on a witness and before the first probe.
     pub probe: Option<Probe>,
-    /// Facts from the probes before that one.
+    /// State retained from earlier probes.
     pub last_known: LastKnown,
-    /// This node's side of the lease, where it holds one.
+    /// The lease, if this node holds one.
     pub lease: Option<HeldLease>,
-    /// A row of this node's epoch is acknowledged by the synchronous set: clients may be let in.
+    /// Whether the synchronous set has acknowledged a write of this node's epoch, so that clients may be routed here.
     pub gate_open: bool,
-    /// This node is ending its server because its lease is over.
+    /// Whether this node is killing its server because its lease has ended.
     pub fencing: bool,
-    /// When the driver's loop last came round.
+    /// The time of the driver loop's latest iteration.
     pub heartbeat: MonoTime,
-    /// The newest reports of all nodes, as this node has them.
+    /// The latest report received from each node.
     pub view: Arc<ClusterView>,
-    /// The Raft leader as far as this node knows.
+    /// The Raft leader, if known.
     pub raft_leader: Option<NodeId>,
-    /// How long writes of the Raft log take to be safe on disk; `None` before the first.
+    /// The flush latency of the Raft log; `None` before the first write.
     pub log_writes: Option<LogWrites>,
     /// The agent's version.
     pub agent_version: String,
@@ -102,34 +102,34 @@ pub struct HealthSnapshot {
     pub server_started: Option<WallTime>,
 }
 
-/// One look at the server, and when it was taken.
+/// One observation of the server, with its time.
 #[derive(Debug, Clone)]
 pub struct Probe {
-    /// When the look began.
+    /// When the probe started.
     pub at: MonoTime,
-    /// What it showed.
+    /// The result of the probe.
     pub pg: Arc<PgObservation>,
 }
 
 /// A lease that this node holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeldLease {
-    /// The epoch that it is of.
+    /// The epoch that the lease belongs to.
     pub epoch: Epoch,
-    /// When it is over, by whichever of the holder's clocks says so first.
+    /// The lease expires when either clock reaches this deadline.
     pub deadline: ClockReading,
 }
 
-/// The time of a request, on each clock that an answer looks at.
+/// The time of a request, on each clock that a response depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Instants {
-    /// For the lease.
+    /// Compared with the lease deadline.
     pub reading: ClockReading,
-    /// For the age of a probe and of the loop's last turn.
+    /// Used for the age of the latest probe and loop iteration.
     pub mono: MonoTime,
 }
 
-/// What is sent back.
+/// An HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthAnswer {
     /// The HTTP status code.
@@ -140,7 +140,7 @@ pub struct HealthAnswer {
     pub body: String,
 }
 
-/// Asks this port for `/cluster`, `/safety` and `/history`, and nobody else for anything.
+/// The status page. It requests only `/cluster`, `/safety` and `/history` from this port, and contacts no other host.
 const UI: &str = include_str!("ui.html");
 const JSON: &str = "application/json";
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -157,7 +157,7 @@ impl HealthAnswer {
 
 /// Answers a request for `path` with the raw query string `query` (without the question mark).
 ///
-/// A path that is not known is 404, a parameter that is not understood 400; both say what would be.
+/// An unknown path returns 404 and an invalid parameter 400. Both responses list the valid choices.
 #[must_use]
 pub fn respond(path: &str, query: &str, snapshot: &HealthSnapshot, now: Instants) -> HealthAnswer {
     let Some(endpoint) = Endpoint::of_path(path) else {
@@ -172,7 +172,7 @@ pub fn respond(path: &str, query: &str, snapshot: &HealthSnapshot, now: Instants
     }
 }
 
-/// Answers one endpoint.
+/// Computes the response for a parsed request.
 #[must_use]
 pub fn answer(endpoint: Endpoint, query: &Query, snapshot: &HealthSnapshot, now: Instants) -> HealthAnswer {
     let as_patroni = query.as_patroni.unwrap_or(snapshot.patroni_compatible);

@@ -1,4 +1,4 @@
-//! Prometheus' text format.
+//! A writer for the Prometheus text format.
 
 use std::fmt::Write;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The responses whose format differs from Patroni's, in Patroni's format.
+//! Patroni-format versions of the responses whose native format differs from Patroni's.
 
 use super::HealthSnapshot;
 use crate::cluster::SyncMode;
@@ -14,7 +14,7 @@ pub(super) fn time(at: WallTime) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%S+00:00").to_string()
 }
 
-/// For each change of primary: the timeline that ended, where, why, when, and the new primary.
+/// Lists, for each change of primary, the timeline that ended, the LSN, the reason, the time and the new primary.
 pub(super) fn history(snapshot: &HealthSnapshot) -> Value {
     let history = &snapshot.state.history;
     let changes = history
@@ -33,7 +33,7 @@ pub(super) fn history(snapshot: &HealthSnapshot) -> Value {
     Value::Array(changes.collect())
 }
 
-/// The dynamic configuration, as far as the cluster settings have an equivalent.
+/// Returns the parts of Patroni's dynamic configuration that have an equivalent in the cluster settings.
 pub(super) fn config(snapshot: &HealthSnapshot) -> Value {
     let settings = &snapshot.state.settings;
     let own = super::body::settings(snapshot);

@@ -1,11 +1,11 @@
-//! `/metrics?compat=patroni`: what Patroni calls its series, so that dashboards and alerts that were made for it go on.
+//! `/metrics?compat=patroni`: series with Patroni's names, so that existing dashboards and alerts keep working.
 
 use super::checks::Facts;
 use super::page::{Page, count, truth};
 use super::{HealthSnapshot, Instants};
 use crate::view::Server;
 
-/// What is not known here is left out, and not 0.
+/// Renders the series. Unknown values are omitted instead of being reported as 0.
 pub(super) fn text(snapshot: &HealthSnapshot, now: Instants) -> String {
     let facts = Facts { snapshot, now };
     let mut page = Page::new(&snapshot.state.name, &snapshot.name);

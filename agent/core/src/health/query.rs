@@ -1,39 +1,41 @@
+//! Parsing of the query parameters of health requests.
+
 use crate::units::Unit;
 use std::collections::BTreeMap;
 
-/// The parameters of a request, understood.
+/// The parsed parameters of a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Query {
-    /// `lag`: the most bytes that a standby may be behind the primary.
+    /// `lag`: the maximum number of bytes that a standby may be behind the primary.
     pub lag_bytes: Option<u64>,
     /// `replication_state=streaming`: a standby must be connected to its upstream.
     pub streaming: bool,
-    /// `tag_NAME=VALUE`: a tag that this node must carry.
+    /// `tag_NAME=VALUE`: tags that this node must have.
     pub tags: BTreeMap<String, String>,
-    /// `mode=write`: `/readiness` counts a standby's lag by what it has on disk, not by what it has replayed.
+    /// `mode=write`: `/readiness` measures a standby's lag by its flushed WAL instead of its replayed WAL.
     pub by_received: bool,
     /// `compat=patroni` or `compat=pgctl`: the format of `/metrics`, `/history` and `/config`.
     pub as_patroni: Option<bool>,
 }
 
-/// A parameter that is not understood.
+/// An unknown parameter, or one with an invalid value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid query parameter {parameter}=\"{value}\": {allowed}")]
 pub struct BadParameter {
-    /// Its name.
+    /// The parameter's name.
     pub parameter: String,
-    /// What was given.
+    /// The value in the request.
     pub value: String,
-    /// What may be given.
+    /// A description of the valid values.
     pub allowed: &'static str,
 }
 
 impl Query {
-    /// Reads a query string, without its question mark.
+    /// Parses a query string, given without its question mark.
     ///
     /// # Errors
-    /// The first parameter that is unknown or has no sensible value. A misspelt limit that was silently ignored would
-    /// send readers to a standby that lags.
+    /// Returns the first unknown or invalid parameter. Silently ignoring a misspelled limit would send readers to a
+    /// lagging standby.
     pub fn parse(text: &str) -> Result<Query, BadParameter> {
         let mut query = Query::default();
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
@@ -82,7 +84,7 @@ impl Query {
     }
 }
 
-/// Undoes `%41` and `+`. What is no valid escape stands for itself; bytes that are not UTF-8 become U+FFFD.
+/// Decodes percent escapes and `+`. Invalid escapes are kept literally, and invalid UTF-8 becomes U+FFFD.
 fn percent_decoded(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -183,7 +185,7 @@ mod tests {
                 .map(|(name, value)| (percent_decoded(name), percent_decoded(value)))
                 .collect();
             match Query::parse(&text) {
-                // Nothing was ignored: a limit that is not seen would send readers to a standby that lags.
+                // No parameter may be ignored: an ignored limit would send readers to a lagging standby.
                 Ok(query) => for (name, value) in asked {
                     let taken = match name.as_str() {
                         "lag" => query.lag_bytes.is_some(),

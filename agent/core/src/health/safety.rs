@@ -10,7 +10,7 @@ use crate::time::WallTime;
 use crate::view::{NodeReport, Recoverable, Server};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// WAL that waits for longer than this is a warning.
+/// WAL that has waited longer than this to be archived causes a warning.
 const ARCHIVE_DELAY_MS: u64 = 300_000;
 
 /// The result of [`assess`].
@@ -35,11 +35,12 @@ pub struct Loss {
 
 struct Cluster<'a> {
     state: &'a ClusterState,
-    /// Only the recent ones.
+    /// The reports of the nodes that have reported recently.
     reports: BTreeMap<NodeId, &'a NodeReport>,
 }
 
-/// `recent` returns a node's report unless that node is silent.
+/// Assesses which failures the cluster would survive. `recent` returns a node's report, or `None` if the node is
+/// silent.
 #[must_use]
 pub fn assess<'a>(state: &'a ClusterState, recent: impl Fn(NodeId) -> Option<&'a NodeReport>) -> Safety {
     let reports = state

@@ -1,3 +1,5 @@
+//! The lease holder's state machine.
+
 use crate::cluster::LeaseVoters;
 use crate::ids::{Epoch, NodeId};
 use crate::sabotage::Rule;
@@ -5,53 +7,53 @@ use crate::time::ClockReading;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The holder's side of one epoch's lease.
+/// The lease holder's state for one epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
     epoch: Epoch,
     lease: Duration,
     next_round: u64,
-    /// Renewals under way: when each was about to be sent, and who has acknowledged it.
+    /// Pending renewals by round number.
     rounds: BTreeMap<u64, Round>,
     deadline: Option<ClockReading>,
-    /// When the newest renewal that a majority acknowledged was about to be sent.
+    /// The clock reading taken before sending the latest renewal that a majority acknowledged.
     renewed: Option<ClockReading>,
-    /// When it stops trying if no majority has answered at all.
+    /// When the holder stops trying if no majority has ever acknowledged a renewal.
     give_up: Option<ClockReading>,
     over: bool,
     /// How long after its deadline the lease can be resumed.
     suspension: Duration,
-    /// A majority has answered a probe since the last renewal.
+    /// Whether a majority has answered a probe since the last renewal.
     is_heard: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Round {
     sent: ClockReading,
-    /// How long this renewal is good for: the voters were asked for a promise that covers this, and no more.
+    /// The lease duration at the time of sending. The voters were asked for a promise that covers only this duration.
     lease: Duration,
     acks: BTreeSet<NodeId>,
 }
 
-/// What the holder asks of every voter.
+/// The request that the holder sends to every voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Renewal {
     pub epoch: Epoch,
-    /// Tells the renewals of an epoch apart.
+    /// Distinguishes the renewals of one epoch.
     pub round: u64,
-    /// It asks for no promise, and gives no lease. It only finds out whether the voters' answers arrive.
+    /// A probe requests no promise and gives no lease. It only tests whether the voters' replies arrive.
     pub is_probe: bool,
 }
 
-/// A holder that got no majority within so many lengths of its lease gives the epoch up. Its renewals may arrive although
-/// no answer comes back, and would bind the voters to it for ever.
+/// A holder that gets no majority within this many lease durations abandons the epoch. Over a one-way link, its
+/// renewals would otherwise bind the voters forever.
 const TRY_FOR: u32 = 2;
 
-/// No more renewals than this are waited for at once.
+/// The maximum number of renewals that await acknowledgments.
 const ROUNDS_KEPT: usize = 16;
 
 impl Holder {
-    /// A holder that has been granted `epoch` and has no lease yet; each renewal is good for `lease`.
+    /// Creates a holder that has been granted `epoch` but has no lease yet. Each renewal is valid for `lease`.
     #[must_use]
     pub fn new(epoch: Epoch, lease: Duration) -> Holder {
         Holder {
@@ -68,13 +70,12 @@ impl Holder {
         }
     }
 
-    /// The epoch that is held.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// Takes over new terms; they count for renewals from now on.
+    /// Changes the lease duration for future renewals.
     pub fn set_lease(&mut self, lease: Duration) {
         self.lease = lease;
     }
@@ -84,21 +85,23 @@ impl Holder {
         self.suspension = limit;
     }
 
-    /// Whether the deadline has passed, but a majority can still resume the lease.
+    /// Returns whether the deadline has passed but a majority can still resume the lease.
     #[must_use]
     pub fn is_suspended(&self, now: ClockReading) -> bool {
         let has_passed = |end: Option<ClockReading>| end.is_some_and(|end| now.any_reached(end));
         !self.over && has_passed(self.deadline) && !has_passed(self.ends_at())
     }
 
-    /// A voter has pledged to a later epoch. A suspended lease ends, so that the failover gets a fence receipt.
+    /// Handles a voter's reply that it has pledged to a later epoch. A suspended lease ends, so that the failover gets
+    /// a fence receipt.
     pub fn refused(&mut self, now: ClockReading) {
         self.over |= self.is_suspended(now);
     }
 
-    /// Begins a renewal. `now` must have been read before anything of it is sent. `None` once the lease is over: a
-    /// fenced holder must not keep the voters' promises alive. The same holds for one that was never answered by a
-    /// majority and has tried for long enough.
+    /// Starts a renewal. The caller must read `now` before sending it to any voter.
+    ///
+    /// Returns `None` once the lease has ended, because a fenced holder must not extend the voters' promises. The same
+    /// applies once the attempt to acquire the lease has timed out.
     pub fn renew(&mut self, now: ClockReading) -> Option<Renewal> {
         self.check(now);
         if self.over {
@@ -127,7 +130,7 @@ impl Holder {
         })
     }
 
-    /// Takes a voter's acknowledgement. Says whether the lease now lasts longer than before.
+    /// Records a voter's acknowledgment. Returns whether it completed a majority that set a new deadline.
     pub fn acknowledged(&mut self, round: u64, by: NodeId, voters: &LeaseVoters, now: ClockReading) -> bool {
         self.check(now);
         if self.over {
@@ -159,37 +162,38 @@ impl Holder {
         true
     }
 
-    /// Ends the lease by the holder's own will: it was fenced, or gives up.
+    /// Ends the lease early, because the server was fenced or the holder releases the lease voluntarily.
     pub fn end(&mut self) {
         self.over = true;
     }
 
-    /// Whether the node may write at `now`.
+    /// Returns whether the node may write at `now`.
     #[must_use]
     pub fn valid(&self, now: ClockReading) -> bool {
         !self.over && self.deadline.is_some_and(|deadline| !now.any_reached(deadline))
     }
 
-    /// Whether the lease was held and has ended, or was asked for in vain. It does not come back: the node's server is
-    /// to be ended, and the receipt to be given.
+    /// Returns whether the lease has ended or could not be acquired. This state is final: the caller must stop the
+    /// server and issue the fence receipt.
     pub fn is_over(&mut self, now: ClockReading) -> bool {
         self.check(now);
         self.over
     }
 
-    /// Until when the lease lasts; `None` before the first majority.
+    /// Returns when the lease expires; `None` until a majority has acknowledged a renewal.
     #[must_use]
     pub fn deadline(&self) -> Option<ClockReading> {
         self.deadline
     }
 
-    /// When the newest renewal that a majority acknowledged was about to be sent; `None` before the first.
+    /// Returns the clock reading taken before sending the latest renewal that a majority acknowledged, if any.
     #[must_use]
     pub fn renewed(&self) -> Option<ClockReading> {
         self.renewed
     }
 
-    /// When the lease, or the attempt to get one, ends unless a majority answers; `None` before the first renewal.
+    /// Returns when the lease, or the attempt to acquire it, ends unless a majority replies; `None` before the first
+    /// renewal.
     #[must_use]
     pub fn ends_at(&self) -> Option<ClockReading> {
         let resumable = self.deadline.map(|deadline| deadline.plus(self.suspension));
@@ -246,7 +250,7 @@ mod tests {
         assert_eq!(holder.renew(at(102)), None);
     }
 
-    /// Its lease has expired at 100 ms, and can be resumed until 600 ms.
+    /// Returns a holder whose lease expired at 100 ms and can be resumed until 600 ms.
     fn suspended() -> Holder {
         let mut holder = Holder::new(Epoch(1), Duration::from_millis(100));
         holder.allow_suspension(Duration::from_millis(500));
@@ -332,7 +336,7 @@ mod tests {
             holder.acknowledged(renewal.round, NodeId(node), &three(), at(1));
         }
         assert!(holder.valid(at(99)));
-        assert!(!holder.valid(at(100)), "the voters promised the shorter terms");
+        assert!(!holder.valid(at(100)), "the voters promised only the shorter duration");
     }
 
     #[test]

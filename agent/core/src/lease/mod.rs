@@ -1,19 +1,22 @@
-//! The majority lease: epochs are durable in Raft, renewals live in the memory of a majority of the voters.
+//! The majority lease. Epochs are durable in Raft, while renewals exist only in the memory of a majority of the voters.
 //!
-//! The two sides are plain state machines. The agent runs them on a thread of its own, the simulator on a clock that
-//! it bends. `docs/safety.md` has the argument; in short, for every grant of epoch E + 1:
+//! The lease holder and the voter are pure state machines. The agent runs them on a dedicated thread, and the simulator
+//! on drifting clocks. `docs/safety.md` has the proof. These invariants hold for every grant of epoch E + 1:
 //!
-//! * **L-1** a holder counts its lease from *before* it sent the renewal ([`Holder`]), a voter its promise from
-//!   *after* it arrived ([`Voter`]);
-//! * **L-2** a voter releases an epoch only when its promise is over, or the holder proved that its server has ended;
-//! * **L-3** a voter that released an epoch never supports it again, also after a restart (the pledge is on disk);
-//! * **L-4** a voter that restarted, and so forgot its promises, releases nothing for the length of a promise;
-//! * **L-5** an expired lease resumes only if its server was frozen meanwhile; otherwise its holder needs a new epoch;
-//! * **L-6** a holder counts on its lease no longer than its guard has confirmed ([`Watch`]), so that the server ends
-//!   with the lease although the agent cannot end it;
-//! * **L-7** former voters are dropped only when all that a holder may still go by was given by the new ones ([`Support`]).
+//! * **L-1** The holder measures its lease from *before* it sent the renewal ([`Holder`]). A voter measures its promise
+//!   from *after* the renewal arrived ([`Voter`]).
+//! * **L-2** A voter releases an epoch only when its promise has expired, or the holder has proved that its server has
+//!   stopped.
+//! * **L-3** A voter that released an epoch never supports it again, even after a restart, because the pledge is on
+//!   disk.
+//! * **L-4** A restarted voter has forgotten its promises, so it releases nothing for the duration of a promise.
+//! * **L-5** An expired lease resumes only if the server was frozen meanwhile. Otherwise the holder needs a new epoch.
+//! * **L-6** The holder relies on its lease only up to the deadline that its guard has confirmed ([`Watch`]), so the
+//!   server is killed at the deadline even if the agent cannot kill it.
+//! * **L-7** Former voters are dropped only when the new voters have given every deadline that may still be in use
+//!   ([`Support`]).
 //!
-//! The majority lease goes back to Gray and Cheriton (1989) and PaxosLease (Trencseni et al., 2012).
+//! The design follows Gray and Cheriton (1989) and PaxosLease (Trencseni et al., 2012).
 
 mod holder;
 mod support;

@@ -1,26 +1,29 @@
+//! Tracks when the old voter set can be dropped after a membership change.
+
 use crate::time::ClockReading;
 
-/// By which membership of voters all that a node may still go by is supported.
+/// Tracks which voter set supports every deadline that this node may still rely on.
 ///
-/// Whoever renews by new voters does not go by them alone at once: after terms were shortened, the deadline that the
-/// former voters gave lies beyond the new one, and somebody may still go by it, such as a guard that was not told of the new
-/// one because the agent was stopped in between. Until a later deadline was earned the former voters are needed.
+/// One renewal by a new voter set is not enough to drop the old set. If the lease was shortened at the same time, the
+/// old set's deadline is later than the new one and may still be in use, for example by a guard whose agent was stopped
+/// before notifying it. The old set is needed until the new set has given a later deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Support {
-    /// The furthest deadline that this node was ever given.
+    /// The latest deadline that this node was ever given.
     furthest: ClockReading,
-    /// The membership ([`crate::cluster::LeaseVoters::version`]) that has given it; 0: not known.
+    /// The voter set ([`crate::cluster::LeaseVoters::version`]) that gave that deadline; 0 if unknown.
     version: u64,
 }
 
 impl Support {
-    /// After a start: what an earlier life of the agent was given is not known, but that none of it lasts beyond `furthest`.
+    /// Creates the state after an agent start. The deadlines of earlier incarnations are unknown, but none is later
+    /// than `furthest`.
     #[must_use]
     pub fn unknown(furthest: ClockReading) -> Support {
         Support { furthest, version: 0 }
     }
 
-    /// A majority of the voters of `version` has given a lease until `deadline`.
+    /// Records that a majority of voter set `version` has given a lease until `deadline`.
     pub fn earned(&mut self, deadline: ClockReading, version: u64) {
         if deadline.all_reached(self.furthest) {
             *self = Support {
@@ -30,7 +33,7 @@ impl Support {
         }
     }
 
-    /// The membership whose voters support every deadline that is still gone by.
+    /// Returns the version of the voter set that supports every deadline still in use.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version
@@ -61,7 +64,7 @@ mod tests {
     fn a_lease_that_was_shortened_meanwhile_settles_only_when_it_outlasts_the_longer_one() {
         let mut support = Support::unknown(at(0));
         support.earned(at(8_000), 7);
-        // By the new voters, at 100 ms, for 800 ms.
+        // The new voters give a lease of 800 ms at 100 ms.
         support.earned(at(900), 8);
         assert_eq!(support.version(), 7);
         support.earned(at(7_999), 8);

@@ -1,20 +1,23 @@
+//! The voter's state machine: promises, the pledge and the quarantine after a restart.
+
 use crate::ids::Epoch;
 use crate::sabotage::Rule;
 use crate::time::ClockReading;
 use crate::view::{FenceReceipt, VoterReport};
 use std::time::Duration;
 
-/// A voter's side of the lease.
+/// A voter's lease state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Voter {
-    /// No epoch below this one is supported any more. Safe on disk before anybody is told.
+    /// The voter supports no epoch below this one. Must be durable before it is reported to any node.
     pledge: Epoch,
-    /// The longest promise that this voter may give: what its quarantine after a restart covers. Safe on disk.
+    /// The longest promise that this voter may give, and the length of its quarantine after a restart. Stored durably.
     promise_limit: Duration,
     promise: Option<Promise>,
-    /// Promises given before the last start are forgotten: until this point any of them may bind.
+    /// The end of the quarantine. Promises from before the last start are forgotten, and any of them may be binding
+    /// until then.
     quarantine: ClockReading,
-    /// The newest proof that a holder's server has ended: its epoch, and the incarnation of the agent that gave it.
+    /// The latest fence receipt: its epoch, and the incarnation of the agent that issued it.
     fenced: (Epoch, u64),
 }
 
@@ -28,23 +31,22 @@ struct Promise {
     patience: Duration,
 }
 
-/// What a voter answers to a renewal.
+/// A voter's reply to a renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RenewAnswer {
-    /// It is bound to the epoch for the length of the promise.
+    /// The voter is bound to the epoch for the duration of the promise.
     Granted,
-    /// It has pledged to a later epoch.
+    /// The voter has pledged to a later epoch.
     Pledged {
-        /// The epoch that it has pledged to.
         to: Epoch,
     },
-    /// The promise asked for is longer than its quarantine after a restart would cover; it will be able to grant it
-    /// once it has the newest settings on disk.
+    /// The requested promise is longer than the voter's quarantine would cover. The voter can give it once the latest
+    /// settings are on its disk.
     TooLong,
 }
 
 impl Voter {
-    /// A voter as it is after a start: `pledge` and `promise_limit` come from its disk, `now` is the time of the start.
+    /// Creates a voter at agent start. `pledge` and `promise_limit` come from disk, and `now` is the start time.
     #[must_use]
     pub fn started(pledge: Epoch, promise_limit: Duration, now: ClockReading) -> Voter {
         Voter {
@@ -56,25 +58,25 @@ impl Voter {
         }
     }
 
-    /// The epoch that it has pledged to.
+    /// Returns the epoch that this voter has pledged to.
     #[must_use]
     pub fn pledge(&self) -> Epoch {
         self.pledge
     }
 
-    /// The longest promise that it may give.
+    /// Returns the longest promise that this voter may give.
     #[must_use]
     pub fn promise_limit(&self) -> Duration {
         self.promise_limit
     }
 
-    /// Allows longer promises; call it only once `limit` is safe on disk. Never lowers the limit.
+    /// Allows longer promises. Call it only once `limit` is durable. Never lowers the limit.
     pub fn allow_promises(&mut self, limit: Duration) {
         self.promise_limit = self.promise_limit.max(limit);
     }
 
-    /// Takes a renewal of `epoch` by the given incarnation of its holder's agent, which asks for a promise of the given
-    /// length; `now` must be read after it arrived.
+    /// Handles a renewal of `epoch` that requests a promise of duration `promise`. `incarnation` is that of the
+    /// holder's agent. The caller must read `now` after the renewal arrived.
     pub fn renew(
         &mut self,
         epoch: Epoch,
@@ -98,11 +100,12 @@ impl Voter {
         {
             return RenewAnswer::Pledged { to: bound.epoch };
         }
-        // A probe of a suspended holder.
+        // A probe from a suspended holder does not bind the voter.
         if promise.is_zero() {
             return RenewAnswer::Granted;
         }
-        // A shorter promise takes nothing back: the holder may never hear of this one, and go by the one before.
+        // A shorter promise never replaces a longer one: the holder may miss this reply and keep relying on the earlier
+        // promise.
         let until = match Rule::Promise.is_off() {
             true => now.plus(promise / 4),
             false => now.plus(promise),
@@ -117,8 +120,8 @@ impl Voter {
         RenewAnswer::Granted
     }
 
-    /// The holder's agent is restarting, and its server will be suspended: delays a release until `patience` after its
-    /// last renewal. The next renewal or a fence receipt cancels this.
+    /// Handles the announcement that the holder's agent is restarting and its server will be suspended. Delays a
+    /// release until `patience` after the last renewal. The next renewal or a fence receipt cancels the delay.
     pub fn await_restart(&mut self, epoch: Epoch, incarnation: u64, patience: Duration) {
         if let Some(promise) = &mut self.promise
             && (promise.epoch, promise.incarnation) == (epoch, incarnation)
@@ -127,14 +130,16 @@ impl Voter {
         }
     }
 
-    /// Takes the holder's proof that its server has ended: what was promised to that incarnation of that epoch, or to
-    /// an earlier one, binds no longer. A promise to a later incarnation still does: the proof may arrive late, when the
-    /// holder's agent has restarted and renewed again. For the same reason it does not end the quarantine.
+    /// Records the holder's proof that its server has stopped. Promises to that incarnation and epoch, or to earlier
+    /// ones, are no longer binding.
+    ///
+    /// A promise to a later incarnation still is, because the receipt may arrive after the holder's agent has restarted
+    /// and renewed again. For the same reason, a receipt does not end the quarantine.
     pub fn receipt(&mut self, receipt: &FenceReceipt) {
         self.fenced = self.fenced.max((receipt.epoch, receipt.incarnation));
     }
 
-    /// How much longer this voter is bound to epochs below `next`; zero if it may release them now.
+    /// Returns how much longer this voter is bound to epochs below `next`; zero if it may release them now.
     #[must_use]
     pub fn bound_for(&self, next: Epoch, now: ClockReading) -> Duration {
         if self.pledge >= next {
@@ -152,13 +157,13 @@ impl Voter {
         promised.max(now.until_all(self.quarantine))
     }
 
-    /// Refuses every epoch below `next` from now on. Call it when [`Voter::bound_for`] is zero, then make it durable,
-    /// and only then tell anybody.
+    /// Pledges to `next`, which rejects every earlier epoch from now on. Call it only when [`Voter::bound_for`] is
+    /// zero, and make the pledge durable before reporting it.
     pub fn release(&mut self, next: Epoch) {
         self.pledge = self.pledge.max(next);
     }
 
-    /// What the coordinator is told.
+    /// Returns this voter's status for the coordinator.
     #[must_use]
     pub fn report(&self, next: Epoch, now: ClockReading) -> VoterReport {
         VoterReport {
@@ -207,7 +212,7 @@ mod tests {
         assert_eq!(
             voter.bound_for(Epoch(2), at(240)),
             Duration::from_millis(60),
-            "the answer to the shorter one may be lost, and the holder goes by the longer one"
+            "the reply to the shorter promise may be lost, so the holder may rely on the longer one"
         );
         assert_eq!(
             voter.renew(Epoch(1), 1, PROMISE / 4, at(290)),
@@ -302,7 +307,7 @@ mod tests {
         assert_eq!(
             voter.bound_for(Epoch(2), at(40)),
             Duration::from_millis(60),
-            "a later life of the holder's agent may have been promised something before the restart"
+            "a later incarnation of the holder's agent may have got a promise before the restart"
         );
     }
 

@@ -1,25 +1,29 @@
+//! The guard's state machine.
+
 use crate::ids::Epoch;
 use crate::time::ClockReading;
 use std::time::Duration;
 
-/// What a guard knows, and when it must act: one deadline, and the newest epoch whose server it has ended.
+/// The guard's state: one deadline, and the latest epoch whose server has stopped.
 ///
-/// The guard is a process beside the agent. Whoever holds a lease moves the deadline with each renewal, and holds the
-/// lease no longer than the guard has confirmed; at the deadline the guard ends the server, whatever has become of the
-/// agent.
+/// The guard is a separate process from the agent. The lease holder extends the deadline with each renewal, and relies
+/// on its lease only up to the deadline that the guard has confirmed. At the deadline the guard kills the server,
+/// regardless of the agent's state.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Watch {
     armed: Option<(Epoch, ClockReading)>,
     fenced: Epoch,
-    /// Until then, an expired lease freezes the server instead of killing it.
+    /// Until this time, an expired lease freezes the server instead of killing it.
     kill_at: Option<ClockReading>,
     is_frozen: bool,
 }
 
 impl Watch {
-    /// Moves the deadline of `epoch` to `until`; `now` is read after the request has arrived. [`Watch::armed`] says
-    /// whether that was done. A deadline that has passed is moved only while the kill is deferred, and only into the
-    /// future. Returns whether a frozen server may run again.
+    /// Sets the deadline of `epoch` to `until`, and returns whether a frozen server may be thawed. The caller must read
+    /// `now` after the request arrived. [`Watch::armed`] shows whether the request was accepted.
+    ///
+    /// An expired deadline can be replaced only while the kill is deferred, and only a deadline in the future thaws the
+    /// server.
     pub fn arm(&mut self, epoch: Epoch, until: ClockReading, now: ClockReading) -> bool {
         let newer = epoch > self.fenced && self.armed.is_none_or(|(armed, _)| epoch >= armed);
         if !newer || self.due(now).is_some() {
@@ -40,13 +44,12 @@ impl Watch {
         }
     }
 
-    /// Whether the server would be frozen if its lease expired now.
+    /// Returns whether the server would be frozen, instead of killed, if its lease expired now.
     #[must_use]
     pub fn is_deferred(&self, now: ClockReading) -> bool {
         self.kill_at.is_some_and(|kill_at| !now.any_reached(kill_at))
     }
 
-    /// Whether the server must be frozen now.
     #[must_use]
     pub fn must_freeze(&self, now: ClockReading) -> bool {
         let has_expired = self.armed.is_some_and(|(_, until)| now.any_reached(until));
@@ -64,7 +67,7 @@ impl Watch {
         self.is_frozen
     }
 
-    /// Takes note that every process of the server of `epoch` has ended, by whoever's hand.
+    /// Records that every server process of `epoch` has exited, whether or not the guard killed it.
     pub fn ended(&mut self, epoch: Epoch) {
         self.fenced = self.fenced.max(epoch);
         self.armed = self.armed.filter(|(armed, _)| *armed > epoch);
@@ -73,26 +76,26 @@ impl Watch {
         }
     }
 
-    /// The epoch it is armed for, and its deadline.
+    /// Returns the epoch that the guard is armed for, and its deadline.
     #[must_use]
     pub fn armed(&self) -> Option<(Epoch, ClockReading)> {
         self.armed
     }
 
-    /// The newest epoch whose server is known to have ended; 0 if none is.
+    /// Returns the latest epoch whose server is known to have stopped, or 0.
     #[must_use]
     pub fn fenced(&self) -> Epoch {
         self.fenced
     }
 
-    /// The epoch whose server must end now.
+    /// Returns the epoch whose server must be killed now, if any.
     #[must_use]
     pub fn due(&self, now: ClockReading) -> Option<Epoch> {
         let (epoch, until) = self.armed?;
         (now.any_reached(until) && !self.is_deferred(now)).then_some(epoch)
     }
 
-    /// How long until it must act; `None` while it is not armed.
+    /// Returns the time until the guard must freeze or kill the server; `None` while it is not armed.
     #[must_use]
     pub fn wait(&self, now: ClockReading) -> Option<Duration> {
         let next = self.kill_at.filter(|_| self.is_frozen);
@@ -111,7 +114,7 @@ mod tests {
         }
     }
 
-    /// Frozen at 100 ms, to be killed at 500 ms.
+    /// Returns a guard that froze the server at 100 ms and will kill it at 500 ms.
     fn frozen() -> Watch {
         let mut watch = Watch::default();
         watch.arm(Epoch(1), at(100), at(0));

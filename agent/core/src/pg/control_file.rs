@@ -1,3 +1,5 @@
+//! The contents of `global/pg_control`.
+
 use super::{Lsn, SystemId, TimelineId};
 use serde::{Deserialize, Serialize};
 
@@ -16,12 +18,11 @@ pub enum ControlState {
     InProduction,
 }
 
-/// What decisions need to know of `pg_control`.
+/// The fields of `pg_control` that decisions depend on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlFile {
-    /// Which database cluster this is.
     pub system_id: SystemId,
-    /// Whether and how it was shut down.
+    /// Whether and how the server was shut down.
     pub state: ControlState,
     /// Where the last checkpoint's record starts.
     pub checkpoint: Lsn,
@@ -31,16 +32,16 @@ pub struct ControlFile {
     pub timeline: TimelineId,
     /// How far recovery must reach before the data is consistent (zero on a primary).
     pub min_recovery: Lsn,
-    /// The timeline that `min_recovery` lies on; 0 on a primary, and from agents that do not say.
+    /// The timeline of `min_recovery`; 0 on a primary, and in reports from agents that omit it.
     #[serde(default)]
     pub min_recovery_timeline: TimelineId,
-    /// Whether pages carry checksums.
+    /// Whether data checksums are enabled.
     pub checksums: bool,
 }
 
 impl ControlFile {
-    /// The newest timeline that it names. A promotion writes that as the point which recovery must reach; the first checkpoint on the new
-    /// timeline may come much later, or never.
+    /// Returns the latest timeline in the control file. A promotion records the new timeline in the minimum recovery
+    /// point, whereas the first checkpoint on that timeline may come much later, or never.
     #[must_use]
     pub fn newest_timeline(&self) -> TimelineId {
         self.timeline.max(self.min_recovery_timeline)

@@ -1,3 +1,5 @@
+//! Log sequence numbers.
+
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -8,7 +10,7 @@ use std::str::FromStr;
 pub struct Lsn(pub u64);
 
 impl Lsn {
-    /// Bytes of WAL from `earlier` to here; zero if `earlier` lies ahead.
+    /// Returns the number of WAL bytes from `earlier` to `self`; zero if `earlier` is ahead.
     #[must_use]
     pub fn bytes_since(self, earlier: Lsn) -> u64 {
         self.0.saturating_sub(earlier.0)

@@ -1,4 +1,4 @@
-//! The PostgreSQL parameters whose values the agent decides, for tools that must know them without a server.
+//! The PostgreSQL parameters that the agent manages, for tools that need the list without a running server.
 
 /// The agent always sets these.
 const OWNED: [&str; 27] = [
@@ -38,7 +38,8 @@ const MINIMUMS: [(&str, u64); 5] = [
     ("wal_keep_size", 256),
 ];
 
-/// Why the agent would not use `value` for the parameter `name`, if it would not.
+/// Returns the reason why the agent would override `value` for the parameter `name`, or `None` if it would use the
+/// value.
 #[must_use]
 pub fn overrides_setting(name: &str, value: &str) -> Option<String> {
     let (name, value) = (name.to_ascii_lowercase(), value.trim());

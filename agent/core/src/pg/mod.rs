@@ -1,4 +1,4 @@
-//! PostgreSQL's own vocabulary as types.
+//! Types for PostgreSQL concepts.
 
 mod control_file;
 mod lsn;
@@ -24,8 +24,8 @@ pub use wal_end::{WalEnd, WalScan};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The number that `initdb` gives to a database cluster; two data directories with different ones are unrelated.
-/// Written as text everywhere because JSON readers lose digits of numbers this large.
+/// The system identifier that `initdb` assigns to a database cluster. Data directories with different identifiers are
+/// unrelated. Always serialized as a string, because JSON readers lose digits of numbers this large.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct SystemId(pub u64);

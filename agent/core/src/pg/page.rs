@@ -4,17 +4,16 @@ use super::{Lsn, relation_file};
 
 /// The default page size, in bytes. Pages of other sizes are not verified.
 pub const PAGE: usize = 8192;
-/// Pages in one file of a relation.
 pub const PAGES_OF_FILE: u32 = 131_072;
 
-/// The number of the first page in a file of a relation; `None` for every other file.
+/// Returns the block number of the first page in a relation file; `None` for any other file.
 #[must_use]
 pub fn first_page(path: &str) -> Option<u32> {
     relation_file::parse(path).map(|file| file.segment.wrapping_mul(PAGES_OF_FILE))
 }
 
-/// Whether page `number` of a relation has a valid checksum. `None` for an unused page, and for one that was changed
-/// after `backup_start`: that may be torn, and the WAL repairs it.
+/// Returns whether page `number` of a relation has a valid checksum. Returns `None` for an unused page, and for a page
+/// modified after `backup_start`, which may be torn and is repaired by WAL replay.
 #[inline]
 #[must_use]
 pub fn is_intact(page: &[u8], number: u32, backup_start: Lsn) -> Option<bool> {
@@ -26,7 +25,7 @@ pub fn is_intact(page: &[u8], number: u32, backup_start: Lsn) -> Option<bool> {
 
 const SUMS: usize = 32;
 const PRIME: u32 = 16_777_619;
-/// Where the checksums begin, so that a page of zeros has one of its own (PostgreSQL's checksum_impl.h).
+/// The initial values of the partial sums, from PostgreSQL's `checksum_impl.h`.
 const OFFSETS: [u32; SUMS] = [
     0x5B1F_36E9,
     0xB852_5960,
@@ -62,7 +61,7 @@ const OFFSETS: [u32; SUMS] = [
     0x959B_D756,
 ];
 
-/// The checksum that page `number` of its relation should have: that of its content with the field itself as zero.
+/// Computes the checksum of page `number` of a relation, treating the checksum field as zero.
 #[inline]
 #[must_use]
 pub fn checksum(page: &[u8], number: u32) -> u16 {

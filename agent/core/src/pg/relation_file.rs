@@ -8,7 +8,7 @@ pub struct RelationFile {
     pub is_main_fork: bool,
 }
 
-/// `None` for every other file in a data directory.
+/// Parses a path relative to the data directory. Returns `None` unless it names a relation file.
 #[must_use]
 pub fn parse(path: &str) -> Option<RelationFile> {
     let (directory, name) = path.rsplit_once('/')?;

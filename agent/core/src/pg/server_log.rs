@@ -1,6 +1,7 @@
-//! What of a server's log says why it ended.
+//! Extracts the reason for a server's exit from its log.
 
-/// What a server says of clients that come too early or too late, and what the postmaster adds when it follows a process that failed.
+/// Messages about connections rejected during startup or shutdown, and the postmaster's follow-up messages after a
+/// process has failed.
 const BESIDE_THE_POINT: [&str; 7] = [
     "FATAL:  the database system is ",
     "Consistent recovery state has not been yet reached",
@@ -11,7 +12,8 @@ const BESIDE_THE_POINT: [&str; 7] = [
     "abnormal database system shutdown",
 ];
 
-/// The last `count` lines that can be a reason, in their order. Clients that try again and again write over what matters.
+/// Returns the last `count` lines that may explain the exit, in order. Without filtering, clients that keep
+/// reconnecting would push out the relevant lines.
 pub fn telling_lines(log: &str, count: usize) -> Vec<&str> {
     let matters = |line: &&str| !BESIDE_THE_POINT.iter().any(|noise| line.contains(noise));
     let mut said: Vec<&str> = log.lines().rev().filter(matters).take(count).collect();

@@ -1,8 +1,10 @@
+//! Timeline IDs and timeline history files.
+
 use super::Lsn;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The number of a timeline: one line of history of a database cluster, begun by each promotion.
+/// A timeline number. Each promotion starts a new timeline.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TimelineId(pub u32);
@@ -13,27 +15,27 @@ impl fmt::Display for TimelineId {
     }
 }
 
-/// One line of a timeline's history file: `timeline` was left at `end`.
+/// One entry of a timeline history file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimelineSwitch {
-    /// The timeline that was left.
+    /// The ancestor timeline.
     pub timeline: TimelineId,
-    /// Where it was left: WAL of that timeline beyond this point does not belong to the history.
+    /// The switch point. WAL of that timeline beyond this LSN is not part of the history.
     pub end: Lsn,
 }
 
-/// Where a timeline came from: its ancestors with the points at which they were left, oldest first.
+/// A timeline's ancestors and their switch points.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimelineHistory {
     /// The timeline whose history this is.
     pub timeline: TimelineId,
-    /// Its ancestors, oldest first; none of them was left before one that is older.
+    /// The ancestors, oldest first. Their switch points never decrease.
     pub switches: Vec<TimelineSwitch>,
 }
 
 impl TimelineHistory {
-    /// What stands in the history file of a number that no timeline will have. Servers look for one file after the other, and take the
-    /// first number without one for the end.
+    /// The content of the history file for an unused timeline number. PostgreSQL probes history files consecutively and
+    /// stops at the first missing number.
     pub const OF_NOBODY: &str =
         "# skipped: the cluster reserved a higher number for the promotion that made this file\n";
 
@@ -41,10 +43,11 @@ impl TimelineHistory {
     /// one names timeline 0, which does not exist. PostgreSQL treats both forms alike.
     pub const PORTABLE_PLACEHOLDER: &str = "0\t0/0\tunused timeline ID, skipped by pgctl\n";
 
-    /// The history of `timeline` with these ancestors.
+    /// Creates the history of `timeline` from its ancestors.
     ///
-    /// A server whose recovery ended before the timeline began that it was told to follow writes that this one was left before
-    /// its ancestors were. From there on nothing of them is in the history either, so that is where all of them were left.
+    /// If recovery ends before the start of its target timeline, the server records a switch point that precedes those
+    /// of older ancestors. The history includes no WAL of those ancestors beyond that point either, so their switch
+    /// points are lowered to it.
     #[must_use]
     pub fn new(timeline: TimelineId, mut switches: Vec<TimelineSwitch>) -> TimelineHistory {
         let mut left = Lsn(u64::MAX);
@@ -55,8 +58,8 @@ impl TimelineHistory {
         TimelineHistory { timeline, switches }
     }
 
-    /// Reads the content of a `.history` file: lines of `timeline<TAB>lsn<TAB>reason`, with blank lines and `#`
-    /// comments allowed. `None` where a line has another form.
+    /// Parses the content of a `.history` file: lines of `timeline<TAB>lsn<TAB>reason`, with blank lines and `#`
+    /// comments allowed. Returns `None` if a line is malformed.
     #[must_use]
     pub fn parse(timeline: TimelineId, content: &str) -> Option<TimelineHistory> {
         let mut switches = Vec::new();
@@ -76,8 +79,8 @@ impl TimelineHistory {
         Some(TimelineHistory::new(timeline, switches))
     }
 
-    /// Where WAL of `timeline` stops being part of this history: `None` if that timeline is no ancestor,
-    /// the highest LSN if it is this timeline itself.
+    /// Returns the LSN at which WAL of `timeline` stops being part of this history: the maximum LSN for this timeline
+    /// itself, and `None` if `timeline` is not an ancestor.
     #[must_use]
     pub fn end_of(&self, timeline: TimelineId) -> Option<Lsn> {
         if timeline == self.timeline {
@@ -152,7 +155,7 @@ mod tests {
             let written = written.map(|(timeline, end)| TimelineSwitch { timeline, end: Lsn(*end) });
             let history = TimelineHistory::new(TimelineId(9), written.collect());
             prop_assert!(history.switches.is_sorted_by_key(|switch| switch.end));
-            // As the server itself reads it: the newest timeline that had begun there.
+            // PostgreSQL uses the latest timeline that starts at or before the position.
             let newest = (0..ends.len()).rev().find(|before| ends[*before] <= at);
             let on = newest.map_or(0, |before| before + 1);
             let found = history.switches.iter().position(|switch| at < switch.end.0);

@@ -32,7 +32,7 @@ pub const KEEP_SECRETS: &str = "keep_redacted_secrets";
 pub struct Secret(String);
 
 impl Secret {
-    /// The cleartext, for authentication only.
+    /// Returns the cleartext. Use it only for authentication.
     #[must_use]
     pub fn expose(&self) -> &str {
         &self.0
@@ -57,19 +57,19 @@ impl std::fmt::Debug for Secret {
     }
 }
 
-/// Any text, without `password=...` and similar options, `PASSWORD '...'`, and passwords in URIs.
+/// Redacts `password=...` and similar options, `PASSWORD '...'`, and passwords in URIs from arbitrary text.
 #[must_use]
 pub fn text(input: &str) -> String {
     scan::replace(input, scan::text(input), MASK)
 }
 
-/// The value of a cluster setting or a PostgreSQL parameter.
+/// Redacts the value of a cluster setting or a PostgreSQL parameter.
 #[must_use]
 pub fn setting(name: &str, value: &str) -> String {
     scan::replace(value, scan::setting(name, value), MASK)
 }
 
-/// SQL for display. If it mentions a secret, it ends at its first string constant.
+/// Redacts SQL for display. If it mentions a secret, everything from its first string constant is hidden.
 #[must_use]
 pub fn sql(input: &str) -> String {
     scan::replace(input, scan::sql(input), MASK)
@@ -83,7 +83,7 @@ pub fn has_placeholder(input: &str) -> bool {
         .any(|(at, _)| scan::placeholder_len(&input[at..]).is_some())
 }
 
-/// The number of words before the first one with a secret.
+/// Returns the number of words before the first one that contains a secret.
 fn public_words(name: &str, words: &[String]) -> usize {
     let public = scan::command(name, &words.join(" "));
     let mut next = 0;
@@ -95,7 +95,7 @@ fn public_words(name: &str, words: &[String]) -> usize {
     secret.unwrap_or(words.len())
 }
 
-/// The program and arguments in setting `name`, hidden from the first secret on.
+/// Redacts the program and arguments in setting `name`, from the first secret onward.
 #[must_use]
 pub fn arguments(name: &str, words: &[String]) -> Vec<String> {
     let public = public_words(name, words);
@@ -104,7 +104,8 @@ pub fn arguments(name: &str, words: &[String]) -> Vec<String> {
     shown
 }
 
-/// The output of a program, which may repeat its `arguments`. Short arguments remain: they also occur by chance.
+/// Redacts the output of a program, which may repeat its `arguments`. Short arguments are kept, because they also occur
+/// by chance.
 #[must_use]
 pub fn program_output(output: &str, program: &Path, arguments: &[String]) -> String {
     let mut words = vec![program.display().to_string()];
@@ -119,7 +120,7 @@ pub fn program_output(output: &str, program: &Path, arguments: &[String]) -> Str
     text(&values.fold(output.to_owned(), |output, value| output.replace(value, MASK)))
 }
 
-/// An error message without anything that it quotes.
+/// Redacts everything that an error message quotes.
 #[must_use]
 pub fn quoted(message: &str) -> String {
     // PostgreSQL does not quote the rest of a `pg_hba.conf` password that contains a space.
@@ -135,7 +136,7 @@ pub fn quoted(message: &str) -> String {
     }
 }
 
-/// A TOML error with its position, but without the source line or a string of the wrong type.
+/// Redacts a TOML error. Keeps the position, but removes the source line and any string of the wrong type.
 #[must_use]
 pub fn toml_error(message: &str) -> String {
     let is_excerpt = |line: &str| {
@@ -154,7 +155,7 @@ pub fn toml_error(message: &str) -> String {
     }
 }
 
-/// PostgreSQL's `message` about a setting's value, of which it may quote any fragment.
+/// Redacts PostgreSQL's `message` about a setting, which may quote any fragment of its value.
 #[must_use]
 pub fn setting_error(name: &str, value: &str, message: &str) -> String {
     if scan::setting(name, value).is_empty() || message.starts_with("unrecognized configuration parameter") {
@@ -163,7 +164,7 @@ pub fn setting_error(name: &str, value: &str, message: &str) -> String {
     quoted(message)
 }
 
-/// A line of `postgresql.conf` or `pg_hba.conf`, and PostgreSQL's message about it.
+/// Redacts a line of `postgresql.conf` or `pg_hba.conf`, and PostgreSQL's message about it.
 #[must_use]
 pub fn rejected_line(line: &str, message: &str) -> (String, String) {
     let name = line.split([' ', '\t', '=']).next().unwrap_or_default();
@@ -176,7 +177,7 @@ pub fn rejected_line(line: &str, message: &str) -> (String, String) {
     }
 }
 
-/// An excerpt of PostgreSQL's log, which repeats statements, shell commands and changed parameters.
+/// Redacts an excerpt of PostgreSQL's log, which repeats statements, shell commands and changed parameters.
 #[must_use]
 pub fn server_log(log: &str) -> String {
     let redact = |line: &str| {
@@ -197,7 +198,7 @@ pub fn server_log(log: &str) -> String {
     log.lines().map(redact).collect::<Vec<_>>().join("\n")
 }
 
-/// The status or error of a procedure, which can include the error output of `psql` or `pg_dump`.
+/// Redacts the status or error of a procedure, which can include the error output of `psql` or `pg_dump`.
 #[must_use]
 pub fn status_message(message: &str) -> String {
     let lines = message.split('\n').map(|line| match line.split_once(": ...") {
@@ -208,7 +209,7 @@ pub fn status_message(message: &str) -> String {
     text(&lines.collect::<Vec<_>>().join("\n"))
 }
 
-/// A stored event or audit record. Released versions wrote `KEY: OLD -> NEW; ...` in cleartext.
+/// Redacts a stored event or audit record. Released versions wrote `KEY: OLD -> NEW; ...` in cleartext.
 #[must_use]
 pub fn record(input: &str) -> String {
     let mut output = String::new();

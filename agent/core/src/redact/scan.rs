@@ -107,7 +107,8 @@ const PASSWORD_OPTIONS: [(&str, &str); 8] = [
     ("snmp", "-c"),
 ];
 
-/// The length of the command in setting `name` up to its first secret. Only a shell could tell where that ends.
+/// Returns the length of the command in setting `name` up to its first secret. Only a shell could determine where the
+/// secret ends.
 pub(super) fn command(name: &str, input: &str) -> usize {
     let end = text(input).first().map_or(input.len(), |span| span.start);
     let (mut at, mut previous) = (0, "");
@@ -172,7 +173,8 @@ pub(super) fn text(input: &str) -> Spans {
     spans
 }
 
-/// `rest` starts with `://`. The last `@` counts, because users forget to percent-encode passwords.
+/// Finds the password in a URI; `rest` starts with `://`. Uses the last `@`, because users forget to percent-encode
+/// passwords.
 fn uri_password(rest: &str) -> Option<Range<usize>> {
     let uri = rest[3..].split("://").next()?.split(char::is_whitespace).next()?;
     let colon = uri.find(':')?;

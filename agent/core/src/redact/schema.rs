@@ -46,7 +46,8 @@ fn is_secret(option: &str, value: &str) -> bool {
     }
 }
 
-/// `None` if the token is unterminated. `pg_dump` doubles quotes and never escapes them with a backslash.
+/// Returns the length of the token at the start of `rest`, or `None` if it is unterminated. `pg_dump` doubles quotes
+/// and never escapes them with a backslash.
 fn token_len(rest: &str) -> Option<usize> {
     let enclosed = |mark: &str| rest[mark.len()..].find(mark).map(|inner| inner + 2 * mark.len());
     let ends_word = |c: char| !c.is_ascii_alphanumeric() && c != '_';

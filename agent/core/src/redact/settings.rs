@@ -43,7 +43,7 @@ impl RedactedSettings {
         }
     }
 
-    /// Each retained entry of a setting, with its version and number.
+    /// Returns each retained entry of a setting, with its version and number.
     fn stored(&self, key: &str) -> Vec<(u64, usize, &str)> {
         let mut stored = Vec::new();
         for (version, values) in &self.versions {
@@ -59,7 +59,7 @@ impl RedactedSettings {
         stored
     }
 
-    /// The `value` that setting `key` has in `version`, for clients.
+    /// Redacts for clients the `value` that setting `key` has in `version`.
     #[must_use]
     pub fn show(&self, version: u64, key: &str, value: &str) -> String {
         let stored = self.stored(key);
@@ -133,7 +133,7 @@ fn placeholder(version: u64, number: usize) -> String {
     format!("{PLACEHOLDER}:{version}.{number}>")
 }
 
-/// The entries of `pg_hba.conf`, each with its continuation lines. Any other value is one entry.
+/// Splits `pg_hba.conf` into entries, each with its continuation lines. Any other value is a single entry.
 fn entries<'a>(key: &str, value: &'a str) -> Vec<&'a str> {
     let (mut entries, mut start) = (Vec::new(), 0);
     for (at, _) in value.match_indices('\n') {
@@ -146,8 +146,8 @@ fn entries<'a>(key: &str, value: &'a str) -> Vec<&'a str> {
     entries
 }
 
-/// `edited` with the secrets of `source`. Only the clients that a `pg_hba.conf` entry matches may differ: any other
-/// edit could send the secret to another server or program.
+/// Returns `edited` with the secrets of `source` restored. The two may differ only in the clients that a `pg_hba.conf`
+/// entry matches, because any other edit could send the secret to another server or program.
 fn merge(key: &str, edited: &str, source: &str) -> Option<String> {
     if super::setting(key, source) == edited {
         return Some(source.to_owned());

@@ -1,30 +1,30 @@
-//! Which move comes next.
+//! Derives a rollout's next action from the replicated state.
 
 use crate::cluster::{ClusterState, RolloutPhase};
 use crate::ids::{Epoch, NodeId};
 
-/// What the executor shall do.
+/// The executor's next action. The numbers are step indexes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Move {
-    /// Nothing, until the state changes.
+    /// Wait until the state changes.
     Rest,
-    /// Look whether the rows of all steps that are done are in the database of this epoch.
+    /// Check that this epoch's primary has the progress rows of all completed steps.
     Verify,
-    /// Say that the step will be begun.
+    /// Record in the replicated state that the step is about to start.
     Intend(u32),
-    /// Find out how far the step came, and carry it out.
+    /// Determine how far the step has progressed, and execute the rest.
     Carry(u32),
-    /// Every step is done: take the fingerprint and say so.
+    /// All steps are done: compute the schema fingerprint and record the completion.
     Finish,
-    /// Remove what the step that was begun may have left.
+    /// Remove any leftovers of a step that was started but not completed.
     CleanUp(u32),
-    /// Take the effect of the step back.
+    /// Revert the step.
     Undo(u32),
-    /// Nothing is left of what is being aborted.
+    /// Record that the abort is complete.
     EndAbort,
 }
 
-/// The next move of `me`. `writable`: the epoch under which this node's server takes writes at this moment.
+/// Returns the next action for node `me`. `writable` is the epoch in which this node's server currently accepts writes.
 #[must_use]
 pub fn next_move(state: &ClusterState, me: NodeId, writable: Option<Epoch>) -> Move {
     let Some(rollout) = &state.rollouts.current else {

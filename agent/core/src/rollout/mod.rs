@@ -1,10 +1,5 @@
-//! What to do next for a rollout, without a clock and without a server.
-//!
-//! | file | answers |
-//! |---|---|
-//! | `course` | which move comes next, from the replicated state |
-//! | `patience` | how long to wait for a lock, and when to try again |
-//! | `pace` | how large the next batch of a backfill is, and what it waits for |
+//! Pure decisions for schema change rollouts: the executor's next action, lock timeouts and retries, and backfill
+//! throttling.
 
 mod course;
 mod pace;

@@ -1,46 +1,46 @@
-//! The pace of a backfill: as fast as nobody minds.
+//! Throttling of backfills, so that they do not affect the application or replication.
 
 use crate::cluster::RolloutLimits;
 use crate::units::Size;
 
-/// What a backfill may do harm to.
+/// The measurements that decide whether a backfill must pause.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pressure {
-    /// Of the standby that is furthest behind in replay, bytes and milliseconds.
+    /// The largest replay lag of any standby, in bytes and milliseconds.
     pub lag_bytes: u64,
     pub lag_ms: u64,
-    /// Of the logical slot that is furthest behind, bytes.
+    /// The largest lag of any logical slot, in bytes.
     pub slot_lag_bytes: u64,
-    /// Segments that wait to be archived.
+    /// The number of WAL segments waiting to be archived.
     pub archive_queue: u64,
-    /// Sessions that wait for a lock on the table.
+    /// The number of sessions waiting for a lock on the table.
     pub lock_waiters: u64,
-    /// How long the last batch waited for its commit to be acknowledged, milliseconds.
+    /// How long the last batch waited for its commit to be acknowledged, in milliseconds.
     pub commit_ms: u64,
-    /// Autovacuum is at work on the table: it would be in the way of both.
+    /// Whether autovacuum is running on the table. It and the backfill would slow each other down.
     pub vacuum: bool,
-    /// Rows of the table that count, and that are dead and not removed yet; 0 where autovacuum does not look after it.
+    /// The table's live rows and unvacuumed dead rows; 0 if autovacuum does not process the table.
     pub live_rows: u64,
     pub dead_rows: u64,
-    /// Of the volume of the data or of the WAL, whichever has less room: bytes that are free, and its size.
+    /// The free space and size of the data volume or the WAL volume, whichever has less free space.
     pub free_bytes: Option<u64>,
     pub volume_bytes: u64,
 }
 
-/// The batch sizes that are used, rows.
+/// The size of a backfill's first batch.
 pub const BATCH_FIRST: u64 = 500;
 pub const BATCH_SMALLEST: u64 = 10;
 const BATCH_LARGEST: u64 = 100_000;
-/// Segments in the queue from which on the archive counts as behind.
+/// The archive is considered behind when more segments than this are queued.
 const ARCHIVE_QUEUE_MOST: u64 = 64;
-/// Fewer dead rows than this do not matter, however small the table.
+/// Fewer dead rows than this never pause a backfill, however small the table is.
 const DEAD_ROWS_LEAST: u64 = 100_000;
-/// By default autovacuum begins at a fifth of the live rows: at twice as much it does not keep up.
+/// Autovacuum starts at 20% of the live rows by default. At twice that, it is not keeping up.
 const DEAD_PER_100_LIVE: u64 = 40;
-/// A server with less room than this, or than a tenth of a smaller volume, shall not be filled by us.
+/// A backfill pauses when less than this, or a tenth of the volume if that is smaller, is free.
 const ROOM_LEAST: u64 = 10 << 30;
 
-/// Why the next batch has to wait; `None`: it need not.
+/// Returns why the next batch must wait, or `None` if it can run.
 #[must_use]
 pub fn too_much(pressure: &Pressure, limits: &RolloutLimits) -> Option<String> {
     if pressure.lock_waiters > 0 {
@@ -56,7 +56,7 @@ pub fn too_much(pressure: &Pressure, limits: &RolloutLimits) -> Option<String> {
             Size(limits.lag_bytes)
         ));
     }
-    // Without bytes in between the age only says that nothing was written.
+    // Without a lag in bytes, a high replay age only means that nothing was written.
     if pressure.lag_bytes > 0 && pressure.lag_ms > limits.lag_ms {
         return Some(format!(
             "a standby is {} ms behind (limit: {} ms)",
@@ -102,10 +102,12 @@ pub fn too_much(pressure: &Pressure, limits: &RolloutLimits) -> Option<String> {
     })
 }
 
-/// How many rows the next batch should have, after one of `rows` whose update took `update_ms`: towards the time that is aimed at,
-/// and at most twice as many at once. `trip_ms` is what a statement over one row took beside it: on a busy machine that is most of
-/// it, and fewer rows would not make it less. But where both are slow the disk may be in trouble, and that is no reason for more rows
-/// than any backfill begins with.
+/// Returns the size of the next batch, given that the last one updated `rows` rows in `update_ms`. The size moves
+/// toward the target duration, and at most doubles.
+///
+/// `trip_ms` is the duration of a single-row statement. On a busy machine this overhead dominates, and a smaller batch
+/// would not reduce it, so it is discounted. The discount never grows a batch beyond the initial size, because a slow
+/// disk also makes both durations long.
 #[must_use]
 pub fn next_batch(rows: u64, update_ms: u64, trip_ms: u64, limits: &RolloutLimits) -> u64 {
     let aimed = limits.batch_ms.max(1);

@@ -1,17 +1,17 @@
-//! How long to wait for a lock, and when to try again: short waits, for whoever comes behind waits as long.
+//! Lock timeouts and retries. Timeouts are short because other sessions queue behind a waiting lock request.
 
-/// What an error of the server means for the step.
+/// How a server error affects a rollout step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Trouble {
-    /// The locks were not to be had in time: try again.
+    /// The locks could not be acquired in time. The step can be retried.
     Locked,
-    /// The session is gone, or the server goes: what became of the statement is not known.
+    /// The session was lost or the server is shutting down, so the statement's outcome is unknown.
     Lost,
-    /// The server refuses it; trying again helps nobody.
+    /// The server rejected the statement, and a retry would not help.
     Refused,
 }
 
-/// By its SQLSTATE; `None`: the connection broke.
+/// Classifies an error by its SQLSTATE. `None` means that the connection broke.
 #[must_use]
 pub fn trouble(sqlstate: Option<&str>) -> Trouble {
     match sqlstate {
@@ -19,14 +19,15 @@ pub fn trouble(sqlstate: Option<&str>) -> Trouble {
         Some("55P03" | "40P01" | "40001") => Trouble::Locked,
         // admin_shutdown, crash_shutdown, cannot_connect_now, idle session timeouts, too many connections
         None | Some("57P01" | "57P02" | "57P03" | "57P05" | "25P03" | "25P04" | "53300") => Trouble::Lost,
-        // A standby: the server is being demoted, or not promoted yet.
+        // read_only_sql_transaction: the server is being demoted, or has not been promoted yet.
         Some("25006") => Trouble::Lost,
         Some(code) if code.starts_with("08") => Trouble::Lost,
         Some(_) => Trouble::Refused,
     }
 }
 
-/// The `lock_timeout` of the try with that number (from 0), milliseconds: always below `deadlock_timeout`'s default.
+/// Returns the `lock_timeout` for an attempt (counted from 0), in milliseconds. It is always below the default
+/// `deadlock_timeout`.
 #[must_use]
 pub fn lock_timeout_ms(try_number: u32) -> u64 {
     match try_number {
@@ -37,8 +38,8 @@ pub fn lock_timeout_ms(try_number: u32) -> u64 {
     }
 }
 
-/// How long to wait after the try with that number, milliseconds. `roll` is a random number from 0 to 999: the whole span is
-/// used, so that two who wait for the same lock do not meet again.
+/// Returns the delay after an attempt, in milliseconds. `roll` is a random number from 0 to 999. Full jitter keeps two
+/// sessions that wait for the same lock from colliding again.
 #[must_use]
 pub fn pause_ms(try_number: u32, roll: u32) -> u64 {
     let most = 100_u64
@@ -47,7 +48,6 @@ pub fn pause_ms(try_number: u32, roll: u32) -> u64 {
     (most * u64::from(roll.min(999)) / 1000).max(10)
 }
 
-/// The longest wait between two tries.
 const PAUSE_LONGEST_MS: u64 = 10_000;
 
 const MODES: [&str; 8] = [
@@ -61,7 +61,7 @@ const MODES: [&str; 8] = [
     "AccessExclusiveLock",
 ];
 
-/// A number for each mode, higher for what excludes more; 0 for one that is not known.
+/// Ranks a lock mode, with higher numbers for stronger modes. Returns 0 for an unknown mode.
 #[must_use]
 pub fn strength(mode: &str) -> usize {
     MODES
@@ -70,7 +70,7 @@ pub fn strength(mode: &str) -> usize {
         .map_or(0, |at| at + 1)
 }
 
-/// The lock modes that cannot be held beside `mode`, by PostgreSQL's table of conflicts; all where the mode is not known.
+/// Returns the lock modes that conflict with `mode` in PostgreSQL, or all modes if `mode` is unknown.
 #[must_use]
 pub fn conflicting(mode: &str) -> &'static [&'static str] {
     match mode {

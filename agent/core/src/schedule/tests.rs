@@ -70,7 +70,7 @@ fn cron_s_other_words_are_known() {
         assert_eq!(Schedule::normalize(text).as_deref(), Ok(plain));
     }
     assert!(Schedule::normalize("@reboot").is_err());
-    // Every other day, and of those the Mondays: 2026-11-23 is one.
+    // Mondays that fall on an odd day of the month, such as 2026-11-23.
     assert_eq!(schedule("0 0 */2 * mon").next_after(DAY), Some(DAY + 2 * DAY_MS));
     assert_eq!(
         schedule("0 0 */2 * mon").next_after(DAY + 2 * DAY_MS),
@@ -106,7 +106,7 @@ fn what_cannot_be_meant_is_refused() {
         "x * * * *",
         "0 0 * * xyz",
     ] {
-        assert!(Schedule::parse(text).is_err(), "{text} was taken");
+        assert!(Schedule::parse(text).is_err(), "{text} was accepted");
         assert!(Schedule::normalize(text).is_err(), "{text} was normalized");
     }
     assert_eq!(Schedule::parse("  "), Ok(None));

@@ -1,4 +1,4 @@
-//! Somebody promotes a standby: `pg_promote()`, past the agents.
+//! Simulates a manual `pg_promote()` on a standby, which bypasses the agents.
 
 use crate::checks::allowed_to_end;
 use crate::clock::{MS, Time};
@@ -15,7 +15,7 @@ use agent_core::pg::ControlState;
 const RECORD: u64 = 100;
 
 impl World {
-    /// A standby, sometimes one that is far behind, sometimes one whose agent is down.
+    /// Schedules the manual promotion of a random standby. Sometimes the standby lags far behind, or its agent is down.
     pub fn somebody_promotes(&mut self, soon: Time) {
         let state = self.raft.newest().clone();
         let standbys: Vec<usize> = (0..self.nodes.len())
@@ -45,11 +45,11 @@ impl World {
         let (Run::Standby, Some(data)) = (server.run, server.data) else {
             return;
         };
-        // That of the newest holder is its agent's promotion under another name.
+        // Promoting the current lease holder would be equivalent to its agent's own promotion.
         if self.raft.newest().holder == Some(id(node)) || self.nodes[node].suspended {
             return;
         }
-        // PostgreSQL takes the lowest number above its own of which it knows no history.
+        // PostgreSQL picks the lowest timeline above its own for which it has no history file.
         let timeline = data.newest + 1;
         if self.was_next_to_the_last(timeline) {
             return;
@@ -83,7 +83,8 @@ impl World {
         self.look_soon(node);
     }
 
-    /// Whether it was granted when agents left no number free (docs/safety.md, section 6).
+    /// Returns whether `timeline` was granted with no unused number before it, as older agents did (docs/safety.md,
+    /// section 6).
     fn was_next_to_the_last(&self, timeline: u32) -> bool {
         let mut last = 1;
         self.raft.newest().history.iter().any(|record| {
@@ -93,7 +94,8 @@ impl World {
         })
     }
 
-    /// The very number was granted to this node meanwhile: from then on it is its epoch's server.
+    /// Treats a manually promoted server as the epoch's primary if its timeline has since been granted to the same
+    /// node.
     pub fn adopt_what_was_granted(&mut self, node: usize) {
         let server = &self.nodes[node].server;
         let state = self.raft.newest().clone();
@@ -106,13 +108,13 @@ impl World {
             self.nodes[node].server.by_hand = None;
             self.nodes[node].server.epoch = state.epoch;
             self.check_promotion(node, state.epoch, place);
-            // As a server that was found running: the voters are asked for so long whether it may stay.
+            // As with a server found running, the agent gets one renewal interval to confirm its lease.
             let asked_until = self.now + state.settings.timing.renew_ms * MS;
             self.checks.lapsed.insert(node, asked_until);
         }
     }
 
-    /// A server that nobody was granted is ended by its agent, whatever was fenced before.
+    /// Checks that the agent kills a server promoted without a grant, regardless of earlier fences.
     pub fn check_by_hand(&mut self, node: usize) {
         let it = &self.nodes[node];
         let Some(since) = it.server.by_hand.filter(|_| it.server.run == Run::Primary) else {

@@ -1,4 +1,4 @@
-//! What must be true after every event.
+//! Invariants that are checked after every event.
 
 use crate::clock::{MS, Time};
 use crate::losses::Losses;
@@ -20,21 +20,21 @@ pub struct Checks {
     /// How many commits were acknowledged.
     pub acknowledged: u64,
     pub losses: Losses,
-    /// The newest epoch of which a commit was acknowledged.
+    /// The latest epoch with an acknowledged commit.
     newest_acknowledged: Epoch,
-    /// The newest promotion: its epoch, its branch.
+    /// The epoch and WAL branch of the latest promotion.
     pub newest: Option<(Epoch, usize)>,
-    /// Data directories that were rewound, and how far each had come.
+    /// Data directories that were rewound, each with its position before the rewind.
     pub rewound: Vec<(Replica, Place)>,
     rows: Vec<Position>,
     timelines: BTreeSet<u32>,
-    /// Since when a node has had a writable server and no lease.
+    /// For each node, the time since which its server has been writable without a lease.
     pub lapsed: BTreeMap<usize, Time>,
-    /// Acknowledged commits when the cluster was found whole, for the last proof that it serves.
+    /// The number of acknowledged commits when the cluster first converged. Later commits prove that it accepts writes.
     pub whole_at: Option<u64>,
 }
 
-/// Rules under which there is nothing to do and nothing to explain.
+/// Decision rules that may produce neither an action nor a blocking reason.
 const AT_REST: [&str; 13] = [
     "follows-the-other-site",
     "streaming",
@@ -51,7 +51,7 @@ const AT_REST: [&str; 13] = [
     "no-data-node",
 ];
 
-/// How long an agent may take to end a server that was promoted by hand: a look, and a fence.
+/// The time allowed for an agent to kill a manually promoted server: one observation and one fence.
 pub fn allowed_to_end() -> Time {
     2_000 * MS
 }
@@ -64,7 +64,7 @@ impl World {
         }
     }
 
-    /// A commit's session hears that it is done.
+    /// Checks a commit at the moment that it is acknowledged to its session.
     pub fn check_acknowledged(&mut self, node: usize, commit: Commit) {
         self.adopt_what_was_granted(node);
         let epoch = self.nodes[node].server.epoch;
@@ -84,14 +84,15 @@ impl World {
         self.check_recorded(node, commit.place);
     }
 
-    /// Some recorded rule explains why the commit may be acknowledged.
+    /// Checks that a recorded synchronous rule justifies acknowledging the commit.
     fn check_recorded(&mut self, node: usize, commit: Place) {
         let state = self.raft.newest();
         if state.holder != Some(id(node)) {
             return;
         }
         let holders = self.holders_of(commit);
-        // Its word may have been on the way, or its primary have stood still, since before it was rewound.
+        // A standby may have confirmed the commit before it was rewound, if the confirmation was in transit or the
+        // primary was stalled.
         let had_it = |member: &Replica| {
             let mut rewound = self.checks.rewound.iter();
             rewound.any(|(replica, place)| replica == member && self.wal.contains(*place, commit))
@@ -210,7 +211,7 @@ impl World {
         }
     }
 
-    /// The same command again changes nothing.
+    /// Checks that applying the same command again changes nothing.
     pub fn check_replay(&mut self, command: &Command, state: &ClusterState) {
         if matches!(command, Command::Note { .. }) || self.mutant.is_some() {
             return;
@@ -219,7 +220,7 @@ impl World {
         let _ = again.apply(command);
         again.events.clone_from(&state.events);
         again.next_event = state.next_event;
-        // It only says that a grant must be decided anew.
+        // The revision only forces a pending grant to be decided again.
         again.revision = state.revision;
         // A rollout counts every attempt to begin a step, and only displays the number.
         let intent = |state: &ClusterState| state.rollouts.current.as_ref()?.intent;
@@ -233,14 +234,14 @@ impl World {
         }
     }
 
-    /// A node whose lease is over has no writable server for longer than its fence may take.
+    /// Checks that no server stays writable for longer than the fence time after its lease has expired.
     pub fn check_leases(&mut self) {
         for node in 0..self.nodes.len() {
             self.adopt_what_was_granted(node);
             self.check_by_hand(node);
             let reading = self.reading(node);
             let it = &self.nodes[node];
-            // The lease of the agent's former life, which its guard still knows.
+            // The guard may still hold a deadline from the agent's previous incarnation.
             let inherited = it
                 .guard
                 .and_then(|guard| guard.armed())
@@ -248,7 +249,7 @@ impl World {
             let lapsed = it.server.run == Run::Primary
                 && !it.unguarded
                 && it.halted.is_none()
-                // These have terms of their own.
+                // These cases have their own time limits.
                 && it.server.by_hand.is_none()
                 && it.server.serves_until.is_none()
                 && !inherited
@@ -269,7 +270,7 @@ impl World {
         }
     }
 
-    /// Whoever waits says for what.
+    /// Checks that a decision that waits also reports a reason.
     pub fn check_explained(
         &mut self,
         node: usize,
@@ -283,7 +284,7 @@ impl World {
         }
     }
 
-    /// What still keeps the cluster from being whole; empty if nothing does.
+    /// Returns why the cluster has not converged yet, or an empty string if it has.
     pub fn why_not_whole(&self) -> String {
         let state = self.raft.newest();
         let Some(holder) = state.holder else {
@@ -352,7 +353,7 @@ impl World {
         if state.sync_unsettled() || state.voters.unsettled() {
             return self.with_reasons("a walk is under way");
         }
-        // One that was rewound or copied counts again when the rule names its new data.
+        // A rewound or copied standby counts again once the rule lists its new data ID.
         let counts = |node: usize| {
             let replica = Replica {
                 node: id(node),
@@ -396,7 +397,7 @@ impl World {
         }
     }
 
-    /// Whether several commits were acknowledged since the cluster was first found whole.
+    /// Returns whether several commits were acknowledged since the cluster first converged.
     pub fn acknowledges_commits(&mut self) -> bool {
         let acknowledged = self.checks.acknowledged;
         acknowledged > *self.checks.whole_at.get_or_insert(acknowledged) + self.nodes.len() as u64

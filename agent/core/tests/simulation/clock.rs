@@ -1,8 +1,8 @@
-//! Each node's two clocks: `RAW` with a constant rate error up to rho, `BOOT` slewed by whoever disciplines it.
+//! A node's two clocks: `RAW` has a constant rate error of up to rho, and `BOOT` can also be slewed, as by NTP.
 
 use agent_core::time::{ClockReading, MonoTime};
 
-/// Real time of the simulation, microseconds.
+/// The simulation's real time, in microseconds.
 pub type Time = u64;
 
 /// A millisecond of real time.
@@ -18,7 +18,7 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// A clock that shows `start_ns` and runs `raw_ppm` too fast (or, negative, too slow).
+    /// Creates a clock that starts at `start_ns` and runs `raw_ppm` too fast (too slow if negative).
     pub fn new(start_ns: u64, raw_ppm: i64) -> Clock {
         Clock {
             since: 0,
@@ -37,12 +37,12 @@ impl Clock {
         }
     }
 
-    /// The clock that timers and ages are measured with.
+    /// Reads the clock used for timers and ages.
     pub fn mono(&self, now: Time) -> MonoTime {
         MonoTime(self.read(now).boot_ns / 1_000_000)
     }
 
-    /// From now on `BOOT` runs `ppm` too fast.
+    /// Makes `BOOT` run `ppm` too fast from now on.
     pub fn slew(&mut self, now: Time, ppm: i64) {
         let reading = self.read(now);
         self.since = now;
@@ -51,7 +51,7 @@ impl Clock {
         self.boot_ppm = ppm;
     }
 
-    /// Real time until at least one clock has reached `deadline`, if nobody slews it meanwhile.
+    /// Returns the real time until either clock reaches `deadline`, assuming no further slew.
     pub fn until_any(&self, now: Time, deadline: ClockReading) -> Time {
         let reading = self.read(now);
         let raw = real(deadline.raw_ns.saturating_sub(reading.raw_ns), self.raw_ppm);

@@ -1,4 +1,4 @@
-//! The shell around the coordinator's decisions, on every node that takes itself for the coordinator.
+//! Runs the coordinator's decisions and executes their actions, on every node that believes it is the Raft leader.
 
 use crate::event::Msg;
 use crate::mutants::Mutant;
@@ -37,7 +37,7 @@ impl World {
             memory: std::mem::take(&mut agent.coordinator),
         };
         if !knows_lag {
-            // The furthest that was pledged is taken for the end.
+            // The mutant assumes that the highest pledged position is the primary's end of WAL.
             let round = view.memory.round.as_ref();
             let told = round.map(|round| round.released.values().filter_map(|release| release.position));
             view.memory.word = Word {

@@ -1,4 +1,4 @@
-//! Data directories that are lost, or replaced by an older copy; and where nodes get new ones from.
+//! Simulates lost data directories, replacement by older copies, and the backups from which nodes are restored.
 
 use crate::clock::MS;
 use crate::event::Event;
@@ -12,7 +12,7 @@ use agent_core::ids::{DataId, Epoch};
 use agent_core::pg::{ControlState, Lsn};
 
 impl World {
-    /// Copies of running servers' data are kept now and then: backups, snapshots of a disk.
+    /// Saves a copy of a random running server's data, like a backup or a disk snapshot.
     pub fn keep_a_copy(&mut self) {
         let node = self.rng.index(self.nodes.len());
         let server = &self.nodes[node].server;
@@ -26,7 +26,7 @@ impl World {
         self.copies.push(data);
     }
 
-    /// The newest backup of the repository, where the run has one.
+    /// Returns the latest backup, if this run has a repository.
     pub fn newest_backup(&self) -> Option<BackupSight> {
         let newest = self.copies.last().filter(|_| self.plan.repository)?;
         let position = self.wal.position(newest.place);
@@ -39,7 +39,7 @@ impl World {
         })
     }
 
-    /// What comes out of a restore: its server has everything since then yet to get.
+    /// Returns the data restored from `backup`. The server must still fetch all later WAL.
     pub fn restored(&self, backup: &str) -> Option<Data> {
         let data = *self.copies.get(backup.parse::<usize>().ok()?)?;
         Some(Data {
@@ -48,14 +48,14 @@ impl World {
         })
     }
 
-    /// The commits of the version before are those of a node's name: what replaces its data stands for them. So nobody loses
-    /// any before rules name data.
+    /// Returns whether data loss may be injected. The previous version's rules identify nodes by name and would count a
+    /// replaced data directory, so no data is lost until all rules list data IDs.
     pub fn may_lose_data(&self) -> bool {
         let state = self.raft.newest();
         state.level > 0 && !state.sync.is_empty() && state.sync.iter().all(|rule| rule.names_data())
     }
 
-    /// Whether what a node has could be a primary's, now or when its server runs again.
+    /// Returns the node's data if it is eligible for promotion, now or after a restart.
     pub fn usable(&self, node: usize) -> Option<Data> {
         let it = &self.nodes[node];
         it.server
@@ -63,8 +63,9 @@ impl World {
             .filter(|data| !data.strayed && !it.disk.broken && !self.wal.is_foreign(data.place))
     }
 
-    /// Whether the data directories of all but `without` are bound to have every acknowledged commit, by what is recorded.
-    /// With these the cluster must help itself. It is asked of the disks themselves, whoever runs and answers.
+    /// Returns whether the recorded rules guarantee that the nodes other than `without` have every acknowledged commit.
+    /// If so, the cluster must recover without an operator. Inspects the disks directly, regardless of which nodes are
+    /// running.
     pub fn can_do_without(&self, without: &[usize]) -> bool {
         let state = self.raft.newest();
         let left: Vec<(usize, Data)> = (0..self.nodes.len())
@@ -83,8 +84,8 @@ impl World {
             intact.map(|(node, data)| (id(*node), Some(data.id))).collect()
         };
         let furthest = left.iter().map(|(_, data)| self.wal.position(data.place)).max();
-        // Whoever has reached the point at which an epoch was granted has everything from before it. Not so where the grant accepted a
-        // loss, and a later one found more than it had.
+        // A node that has reached a grant's position has all earlier commits. The exception is a grant that accepted
+        // data loss and was followed by a grant at a higher position.
         let proved = |epoch: Epoch| {
             let later = || state.history.iter().filter(|record| record.epoch > epoch);
             let stands = |granted: &&EpochRecord| {
@@ -103,7 +104,8 @@ impl World {
     /// Sometimes a standby cannot replay the WAL that it pledged. Its agent kills it instead of promoting it, and it
     /// restarts with less WAL under the same data ID. Another node still has that WAL, but may be down.
     pub fn damage_unreplayed_wal(&mut self, node: usize) -> bool {
-        // The examination demands a takeover after one fault. With this second one, only the failed primary may have the WAL.
+        // The final check requires a failover after a single fault. With this second fault, only the failed primary
+        // might have the WAL.
         if matches!(self.exam, crate::exam::Exam::Running { .. }) || self.scenario.is_some() {
             return false;
         }
@@ -140,7 +142,7 @@ impl World {
         true
     }
 
-    /// A disk is new, or holds what it once did.
+    /// Empties a node's disk, or replaces its data with an older copy.
     pub fn lose_a_disk(&mut self, node: usize) {
         let rarely = self.rng.chance(100);
         let left = (0..self.nodes.len()).any(|other| other != node && self.usable(other).is_some());
@@ -163,7 +165,7 @@ impl World {
         self.empty_disk(node);
         if let Some(copy) = older {
             let id = self.new_data(node);
-            // A file system's snapshot looks like a server that died; a backup says that it is one.
+            // A file system snapshot looks like a crashed server, whereas a backup is marked as needing recovery.
             let unrecovered = self.rng.chance(500);
             self.nodes[node].server.data = Some(Data {
                 id,
@@ -172,7 +174,7 @@ impl World {
             });
         }
         if self.rng.chance(600) {
-            // With the whole machine: it comes back with its agent's state.
+            // Restart the whole machine. The agent's state survives.
             self.guard_starts_anew(node);
             let delay = self.rng.mostly_short(30, 4_000) * MS;
             self.crash_agent(node, delay);
@@ -185,13 +187,13 @@ impl World {
         self.note(|| format!("--- n{} loses its data directory", node + 1));
         self.kill_server(node);
         let server = &mut self.nodes[node].server;
-        // What is at work on the old one fails.
+        // Operations in progress on the old data directory fail.
         server.life += 1;
         let lost = server.data.take();
         self.lost.extend(lost.map(|data| (node, data)));
     }
 
-    /// The mark of a data directory that was just made, copied, restored or rewound.
+    /// Allocates the data ID for a directory that was just initialized, copied, restored or rewound.
     pub fn new_data(&mut self, node: usize) -> DataId {
         if self.mutant == Some(crate::mutants::Mutant::DataGoByTheirNode) {
             return DataId(u32::try_from(node).expect("a small number"));
@@ -200,7 +202,8 @@ impl World {
         DataId(self.directories)
     }
 
-    /// The next grant's holder dies, before or just after its promotion; with `others` the rest lose their disks meanwhile.
+    /// Crashes a new lease holder before or just after its promotion. With `others`, all other data nodes also lose
+    /// their disks.
     pub fn doom(&mut self, node: usize, others: bool) {
         let promoted = self.nodes[node].server.run == Run::Primary;
         self.tally.count(match promoted {
@@ -228,14 +231,14 @@ impl World {
         }
     }
 
-    /// A machine loses its power, and has it again after a while.
+    /// Cuts a machine's power, and restores it after `back_in`.
     pub fn die(&mut self, node: usize, back_in: u64) {
         self.kill_server(node);
         self.guard_starts_anew(node);
         self.crash_agent(node, back_in);
     }
 
-    /// A grant was committed: is its holder to die?
+    /// If `command` is a grant and a crash of the next lease holder is planned, schedules that crash.
     pub fn doom_follows(&mut self, command: &agent_core::cluster::Command) {
         let agent_core::cluster::Command::ChangeEpoch(change) = command else {
             return;
@@ -249,7 +252,7 @@ impl World {
         self.after(delay, Event::Trouble(Trouble::Doom { node, others }));
     }
 
-    /// Of a copy, what its control file says: that of the server that was copied.
+    /// Returns a copy of `data` as it appears on the target. The control file's state follows the source server's.
     pub fn as_copied(data: Data) -> Data {
         Data {
             unrecovered: true,

@@ -1,4 +1,4 @@
-//! The shell around a node's decisions: it observes, decides, performs. It mirrors the agent's own driver.
+//! Simulates the node loop: observe, decide, execute. Mirrors the agent's driver.
 
 use crate::clock::MS;
 use crate::event::Timer;
@@ -106,7 +106,8 @@ impl World {
             self.tally.count("a copy was interrupted");
         }
         it.applied_floor = agent.applied;
-        // A guard that was stopped with its machine acts only now. What the agent had not ended yet goes on until then.
+        // A guard that was stopped with its machine acts only now. A server that the agent had not killed yet keeps
+        // running until then.
         let over = it.unguarded || it.guard.is_none() || it.suspended;
         it.unguarded = it.server.writable() && over;
         it.resumed = it.suspended.then_some(self.now).or(it.resumed);
@@ -173,7 +174,7 @@ impl World {
         self.look_soon(node);
     }
 
-    /// Observes, decides, performs.
+    /// Runs one iteration of the node loop: observes, decides and executes.
     pub fn look(&mut self, node: usize) {
         self.agent(node).look_pending = false;
         self.run_tasks(node);
@@ -237,7 +238,7 @@ impl World {
                 let granted = state.sync_rule().and_then(|rule| rule.data.get(&id(node)));
                 view.pg.data = granted.copied().or(view.pg.data);
             }
-            // As a copy that no server has recovered yet, it does not tell.
+            // Posing as an unrecovered copy hides the divergence from the decision.
             Some(Mutant::StrayedDataCount) => view.pg.unrecovered = true,
             Some(Mutant::StrayedByAnOldState) if view.pg.server == Server::Down => {
                 view.pledge = view.pledge.min(state.epoch);
@@ -314,7 +315,7 @@ impl World {
     fn perform(&mut self, node: usize, action: NodeAction) {
         let has_job = self.agent(node).job.is_some();
         match action {
-            // The version before left a server alone whose epoch it had ended.
+            // The previous version did not fence a server again in an epoch that it had already fenced.
             NodeAction::Fence { epoch, .. }
                 if self.mutant == Some(Mutant::FencedOnceIsEnough) && self.agent(node).fenced >= epoch => {}
             NodeAction::Fence { epoch, why } => self.fence(node, epoch, &why),
@@ -366,7 +367,7 @@ impl World {
                     self.agent_after(node, delay, Timer::CheckpointMade { request });
                 }
             }
-            // The log has the last word on whether there is a database already: this node's state may be an old one.
+            // The log decides whether a database already exists, because this node's state may be outdated.
             NodeAction::CreateDatabase => {
                 let (node_id, at) = (id(node), WallTime(0));
                 self.propose(node, Command::ChooseCreator { node: node_id, at });
@@ -448,7 +449,8 @@ impl World {
         self.propose(node, command);
     }
 
-    /// Writes the mark once a fresh connection sees the rule, and, where commits did not wait before, once they do.
+    /// Writes the WAL marker once a new connection sees the rule. After a change from `k = 0`, also waits until commits
+    /// are synchronous.
     pub fn mark(&mut self, node: usize, rule: SyncRule, from_zero: bool, life: u64) {
         if self.agent(node).marking.as_ref() != Some(&rule) {
             return;
@@ -533,7 +535,7 @@ impl World {
     }
 }
 
-/// The switchover that is under way, and whether the old primary stops.
+/// Returns the switchover in progress, and whether its old primary is stopping.
 fn switchover_seen(state: &ClusterState) -> Option<(RequestId, bool)> {
     let running = state.switchover.as_ref()?;
     Some((

@@ -1,4 +1,4 @@
-//! What happens: messages, timers, steps of servers, and their queue.
+//! Simulation events (messages, timers and server steps) and their queue.
 
 use crate::clock::Time;
 use crate::faults::Trouble;
@@ -15,7 +15,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
-/// What agents say to each other.
+/// A message between agents.
 #[derive(Debug, Clone)]
 pub enum Msg {
     Renew {
@@ -59,7 +59,7 @@ pub enum Msg {
     },
 }
 
-/// A node's question to release, on its way through the node.
+/// A release request that a node is processing.
 #[derive(Debug, Clone)]
 pub struct Releasing {
     pub asker: usize,
@@ -69,7 +69,7 @@ pub struct Releasing {
     pub since: Time,
 }
 
-/// What an agent has set its clock for.
+/// An agent's timer.
 #[derive(Debug, Clone)]
 pub enum Timer {
     Tick,
@@ -135,11 +135,11 @@ pub enum Event {
         lsn: u64,
         sent: Time,
     },
-    /// A guard looks at its clock.
+    /// A guard checks its deadline.
     Guard {
         node: usize,
     },
-    /// A guard has ended the server.
+    /// A guard has killed the server.
     Guarded {
         node: usize,
         epoch: Epoch,
@@ -157,10 +157,11 @@ pub enum Event {
     Yield,
 }
 
-/// What happens next: earliest first, and of one instant in the order in which they were made.
+/// Pending events, ordered by time and then by insertion.
 #[derive(Default)]
 pub struct Queue {
-    /// When, in which order, and where the event lies: events are large, and a heap moves what it holds again and again.
+    /// Time, sequence number and index into `events`. Events are stored separately because they are large and a heap
+    /// moves its elements often.
     heap: BinaryHeap<Reverse<(Time, u64, usize)>>,
     events: Vec<Option<Event>>,
     free: Vec<usize>,

@@ -1,5 +1,5 @@
-//! The examination at the end of many runs: the whole cluster loses its primary in one last way, which is not mended
-//! until another node serves. A protocol that never grants anything would pass every check but this one.
+//! The final liveness check of many runs. The converged cluster loses its primary once more, and the fault persists
+//! until another node is primary. A protocol that never grants an epoch would pass every check but this one.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -18,7 +18,7 @@ pub enum Exam {
     Over,
 }
 
-/// A way to lose the primary.
+/// A way for the primary to fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Loss {
     Node,
@@ -26,11 +26,11 @@ enum Loss {
     Agent,
     AgentFrozen,
     Isolated,
-    /// It is heard and hears nothing.
+    /// The primary can send but not receive.
     Deaf,
-    /// It hears and is not heard.
+    /// The primary can receive but not send.
     Mute,
-    /// Its renewals arrive, and the answers do not.
+    /// The primary's renewals arrive, but the replies are dropped.
     AnswersLost,
 }
 
@@ -46,11 +46,12 @@ const LOSSES: [Loss; 8] = [
 ];
 
 impl World {
-    /// Begins the examination, in some runs. It asks for a takeover only where nothing forbids one.
+    /// Starts the final check in some runs, and returns whether it started. A failover is required only if nothing
+    /// forbids one.
     pub fn begin_exam(&mut self) -> bool {
         let state = self.raft.newest().clone();
         let Some(holder) = state.holder else { return false };
-        // The seeds that catch the mutants were found with an examination in quorum mode only.
+        // The seeds that catch the mutants were found with the final check in quorum mode only.
         let skipped = self.mutant.is_some() && state.settings.sync_mode != SyncMode::Quorum;
         if self.exam != Exam::Ahead || skipped || !self.rng.chance(300) {
             return false;
@@ -103,7 +104,7 @@ impl World {
             self.record_is_gone(primary);
         }
         let timing = state.settings.timing;
-        // An attempt with a device that hangs may be under way.
+        // An attempt with a hung fence device may be in progress.
         let device = match state.settings.stonith {
             StonithMode::None => 0,
             StonithMode::BestEffort | StonithMode::Required => 6_000,
@@ -115,12 +116,12 @@ impl World {
         true
     }
 
-    /// Whether `node` is the primary that was lost for good.
+    /// Returns whether `node` is the primary that the final check has failed.
     pub fn is_examined(&self, node: usize) -> bool {
         matches!(self.exam, Exam::Running { primary, .. } if primary == node)
     }
 
-    /// Somebody must serve by now.
+    /// Ends the final check. Another node must be primary by now, unless a failover was not permitted.
     pub fn end_exam(&mut self) {
         let Exam::Running { epoch, primary } = self.exam else {
             return;
@@ -131,7 +132,8 @@ impl World {
             && state
                 .holder
                 .is_some_and(|holder| self.nodes[index(holder)].server.run == Run::Primary);
-        // A degrade that was on its way when the primary was lost has been recorded after it: nobody may take over then.
+        // A switch to degraded mode that was in transit when the primary failed may have been committed afterward. No
+        // failover is allowed then.
         let mode = state.settings.sync_mode;
         let degraded =
             mode != SyncMode::Async && state.sync.iter().any(|rule| rule.epoch == epoch && rule.k == 0);
@@ -151,7 +153,7 @@ impl World {
         let why = self.why_not_whole();
         let rewinds =
             state.epoch > epoch && (why.contains("standby-is-on-the-line") || why.contains(": rewind"));
-        // A coordinator that has not heard how far an asynchronous primary came rightly waits for it.
+        // The coordinator correctly waits for an asynchronous primary whose end of WAL is unknown.
         let loss_is_unknown = mode == SyncMode::Async
             && (0..self.nodes.len()).any(|node| {
                 let agent = self.nodes[node]

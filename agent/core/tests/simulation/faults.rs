@@ -1,4 +1,4 @@
-//! The nemesis: what goes wrong.
+//! Injects faults and their recovery.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -13,16 +13,17 @@ use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::WallTime;
 use std::collections::BTreeSet;
 
+/// A scheduled fault or recovery step.
 #[derive(Debug, Clone)]
 pub enum Trouble {
     Next,
-    /// A fault at a bad moment, in addition to those that come by themselves.
+    /// A fault injected at a critical moment, in addition to the regular ones.
     Extra,
     HealAll,
     StartAgent {
         node: usize,
     },
-    /// The agent dies, and is back at once.
+    /// The agent crashes and restarts immediately.
     Restart {
         node: usize,
     },
@@ -34,27 +35,27 @@ pub enum Trouble {
     MaintenanceOff {
         node: usize,
     },
-    /// A fence device has come to an end with `target`.
+    /// A fence device has finished its attempt to power off `target`.
     TurnedOff {
         by: usize,
         target: usize,
         epoch: Epoch,
     },
-    /// A machine that was turned off is switched on again.
+    /// A machine that was powered off is powered on again.
     PoweredOn {
         node: usize,
     },
     ExamEnds,
-    /// Somebody runs `pg_promote()`.
+    /// An operator runs `pg_promote()`.
     PromoteByHand {
         node: usize,
     },
-    /// The holder of a new epoch dies; `others`: and all others lose their disks.
+    /// The lease holder of a new epoch crashes. With `others`, all other data nodes lose their disks.
     Doom {
         node: usize,
         others: bool,
     },
-    /// A machine loses its power.
+    /// A machine loses power.
     Die {
         node: usize,
         back_in: Time,
@@ -62,7 +63,7 @@ pub enum Trouble {
     Upgrade {
         node: usize,
     },
-    /// An upgraded agent is replaced by one of the version before.
+    /// An upgraded agent is downgraded to the previous version.
     GoBack {
         node: usize,
     },
@@ -93,7 +94,7 @@ impl World {
     }
 
     pub fn on_trouble(&mut self, trouble: Trouble) {
-        // What earlier faults left behind must not mend the last one.
+        // Recovery events of earlier faults must not undo the final check's fault.
         let goes_on = matches!(
             trouble,
             Trouble::ExamEnds | Trouble::TurnedOff { .. } | Trouble::PoweredOn { .. }
@@ -164,7 +165,7 @@ impl World {
         }
     }
 
-    /// A node: the primary in half of the cases.
+    /// Picks a node to fail: the primary half of the time, otherwise a random node.
     fn victim(&mut self) -> usize {
         let holder = self.raft.newest().holder;
         match holder {
@@ -216,7 +217,7 @@ impl World {
             Fault::SlowDisk => self.nodes[node].slow_until = self.now + soon,
             Fault::ApplyLag => self.nodes[node].lag_until = self.now + soon,
             Fault::ServerHang => {
-                // The shorter ones are forgiven, the longer ones outlast every patience.
+                // Short hangs are tolerated. Long ones are extended beyond every timeout.
                 let soon = if soon > 400 * MS { 4 * soon } else { soon };
                 let server = &mut self.nodes[node].server;
                 if server.hung_until < self.now {
@@ -301,7 +302,8 @@ impl World {
         }
         it.frozen = true;
         it.suspended = server_too;
-        // A guard is stopped with its machine, but not with its agent. If it was, it has still to act.
+        // A guard stops with its machine, but not with its agent. A stopped guard leaves the server unprotected until
+        // it resumes.
         it.unguarded = it.server.writable() && (it.unguarded || it.guard.is_none() || server_too);
         self.after(until, Event::Trouble(Trouble::Thaw { node }));
     }
@@ -331,7 +333,7 @@ impl World {
         }
     }
 
-    /// The primary's machine dies without a word, at times while its standbys are behind, and stays away for long.
+    /// Powers off the primary's machine for a long time, sometimes after letting its standbys fall behind.
     fn falls_dead(&mut self) {
         let state = self.raft.newest().clone();
         let Some(holder) = state.holder.map(index) else {
@@ -355,7 +357,7 @@ impl World {
         self.after(delay, Event::Trouble(die));
     }
 
-    /// Renewals and their answers fare badly; everything else goes through.
+    /// Drops or delays the node's renewals and their replies. Other traffic is unaffected.
     fn treat_datagrams(&mut self, node: usize, soon: Time) {
         let mut how = || match self.rng.below(4) {
             0 => Datagrams::Pass,

@@ -1,4 +1,4 @@
-//! The guard of a node: it ends the server at the deadline that it was told last, whether the agent lives or not.
+//! Simulates a node's guard, which kills the server at its latest deadline whether or not the agent is alive.
 
 use crate::clock::MS;
 use crate::event::Event;
@@ -7,11 +7,12 @@ use crate::world::World;
 use agent_core::ids::Epoch;
 use agent_core::lease::{Holder, Watch};
 
-/// It looks again after so long: a clock may have become faster meanwhile.
+/// The guard rechecks after at most this time, because a clock may have sped up.
 const LONGEST_WAIT: u64 = 50 * MS;
 
 impl World {
-    /// The agent tells the guard how long its lease lasts. It is confirmed at once: the holder goes by what is confirmed.
+    /// Passes the lease deadline to the guard, which confirms it immediately. The lease holder relies only on confirmed
+    /// deadlines.
     pub fn arm_guard(&mut self, node: usize) {
         let reading = self.reading(node);
         let agent = self.agent(node);
@@ -33,7 +34,7 @@ impl World {
             self.guard_looks(node);
             return;
         }
-        // It has ended this epoch's server, or is about to.
+        // The guard has killed this epoch's server, or is about to.
         let ended = guard.fenced() >= epoch;
         let agent = self.agent(node);
         if let Some(holder) = agent.holder.as_mut() {
@@ -44,11 +45,11 @@ impl World {
         }
     }
 
-    /// Acts if it is time, and otherwise sets its clock for the time when it will be.
+    /// Freezes or kills the server if the deadline has passed. Otherwise schedules the next check.
     pub fn guard_looks(&mut self, node: usize) {
         let reading = self.reading(node);
         let it = &self.nodes[node];
-        // A machine that stands still wakes its guard when it goes on.
+        // The guard of a frozen machine runs again when the machine resumes.
         let Some(guard) = it.guard.filter(|_| !it.suspended) else {
             return;
         };
@@ -69,7 +70,7 @@ impl World {
         }
     }
 
-    /// The machine has lost its power: its guard has forgotten everything, and its server is gone.
+    /// Resets the guard after a power loss, which has also stopped the server.
     pub fn guard_starts_anew(&mut self, node: usize) {
         if let Some(guard) = &mut self.nodes[node].guard {
             *guard = Watch::default();

@@ -1,4 +1,4 @@
-//! How all of it ends: the last fault is over, and the cluster has to get well.
+//! The end of a run: after the last fault, the cluster must converge to a healthy state.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -10,11 +10,11 @@ use crate::world::World;
 use agent_core::cluster::{Command, RestartAct, SyncMode, SyncSite};
 use agent_core::time::WallTime;
 
-/// An operator waits for so long before acknowledged commits are given up.
+/// How long the operator waits before intervening, for example by accepting data loss.
 const HOPES: Time = 20_000 * MS;
 
 impl World {
-    /// The last fault is over: from here on the cluster must get well by itself.
+    /// Ends all faults. From here on, the cluster must recover automatically.
     pub fn heal_all(&mut self) {
         self.note(|| "--- healed".to_owned());
         self.healed = true;
@@ -22,7 +22,7 @@ impl World {
         self.net.heal();
         self.net.find_all();
         self.doomed = None;
-        // What a fault has held up may take its time from here on.
+        // Time limits for work that a fault has delayed start now.
         let now = self.now;
         for node in 0..self.nodes.len() {
             self.thaw(node);
@@ -113,8 +113,8 @@ impl World {
         }
     }
 
-    /// Where the disks that are left may lack acknowledged commits the gate stays shut, and rightly: an operator gives them up.
-    /// With all other disks the cluster has to help itself.
+    /// If the remaining disks may lack acknowledged commits, the promotion gate correctly stays blocked, and the
+    /// operator accepts the loss. In all other cases the cluster must recover unaided.
     fn last_resort(&mut self) {
         let state = self.raft.newest().clone();
         let serves = |holder: usize| self.nodes[holder].server.run == Run::Primary;
@@ -131,7 +131,7 @@ impl World {
         }
         self.helpless_since = None;
         let usable = |node: &usize| Some((self.wal.position(self.usable(*node)?.place), *node));
-        // An order to the newest holder is refused, also where it has the best of what is left.
+        // A failover to the current lease holder is rejected, even if it has the most advanced remaining data.
         let others = (0..self.nodes.len()).filter(|node| state.holder != Some(id(*node)));
         let Some((_, to)) = others.filter_map(|node| usable(&node)).max() else {
             self.tally

@@ -1,4 +1,5 @@
-//! What takes an agent a while: copies, rewinds, reloads, promotions, shutdowns. One at a time on each node.
+//! Simulates an agent's long operations: copies, rewinds, reloads, promotions and shutdowns. Each node runs one at a
+//! time.
 
 use crate::clock::MS;
 use crate::event::Timer;
@@ -14,18 +15,19 @@ use agent_core::ids::Epoch;
 use agent_core::pg::ControlState;
 use agent_core::view::Upstream;
 
-/// Something that takes a while and excludes everything else.
+/// A long operation that excludes all others on its node.
 #[derive(Debug)]
 pub struct Job {
     pub token: u64,
     pub action: NodeAction,
-    /// The life of the server when it began, and that of the server it copies from.
+    /// The server's incarnation when the job started. `source` has the node and server incarnation that the job copies
+    /// from.
     life: u64,
     source: Option<(usize, u64)>,
 }
 
 impl Job {
-    /// Whether it makes a data directory of another.
+    /// Returns whether the job creates a data directory by copy or restore.
     pub fn copies(&self) -> bool {
         matches!(self.action, NodeAction::Copy { .. } | NodeAction::Restore { .. })
     }
@@ -34,7 +36,7 @@ impl Job {
 const START_LSN: u64 = 1 << 24;
 
 impl World {
-    /// The job at work on the data directory, if there is one.
+    /// Returns the name of the job that is modifying the data directory, if any.
     pub fn busy_with_data(&self, node: usize) -> Option<&'static str> {
         let job = self.nodes[node].agent.as_ref()?.job.as_ref()?;
         match job.action {
@@ -86,7 +88,7 @@ impl World {
                 if !holds {
                     return;
                 }
-                // PostgreSQL would take another number.
+                // PostgreSQL would choose a different timeline number.
                 let newest = self.nodes[node].server.data.map_or(0, |data| data.newest);
                 if newest >= timeline.0 && self.mutant.is_none() {
                     self.fence(node, epoch, "the number of its timeline is in use");
@@ -163,7 +165,7 @@ impl World {
                     self.tally.count("a copy was interrupted");
                     let memory = &mut self.agent(node).memory;
                     memory.job_failed_at = Some(now);
-                    // If it was the primary, that is asked again all the same.
+                    // If the failed source was the primary, it is still retried.
                     memory.failed_rungs.insert(Rung::Standby);
                 }
             },
@@ -212,7 +214,7 @@ impl World {
             {
                 self.reinitialize(node)
             }
-            // Not while there is nobody to copy from.
+            // Keep the data until a source to copy from is available.
             NodeAction::SetDataAside { .. }
                 if self.nodes[node].server.run == Run::Down && self.source_of(node, job.source).is_some() =>
             {
@@ -239,7 +241,7 @@ impl World {
     }
 
     pub fn shut_down(&mut self, node: usize, epoch: Epoch) {
-        // The walsenders send all that is left before they end.
+        // WAL senders send all remaining WAL before they exit.
         self.nodes[node].server.run = Run::Primary;
         let waits = self.nodes[node].server.commits_wait;
         self.nodes[node].server.commits_wait = true;
@@ -247,7 +249,7 @@ impl World {
         self.nodes[node].server.commits_wait = waits;
         let ended = self.end_server(node);
         if !ended {
-            // It has written its last, whatever is left of it.
+            // The server writes nothing more, even though some processes remain.
             self.nodes[node].server.serves_until = Some(self.reading(node));
             self.falls_silent(node);
         }
@@ -270,7 +272,7 @@ impl World {
         }
     }
 
-    /// The node behind an upstream, and the current life of its server.
+    /// Returns the upstream's node and its server's current incarnation.
     fn server_at(&self, upstream: &Upstream) -> (usize, u64) {
         if upstream.outside {
             return (SOURCE, 0);

@@ -1,4 +1,4 @@
-//! The lease thread of an agent: renewals, the deadline, the fence, and the voter's side.
+//! Simulates the agent's lease thread: renewals, the deadline, fencing and the voter role.
 
 use crate::clock::MS;
 use crate::event::{Event, Msg, Releasing, Timer};
@@ -18,7 +18,7 @@ use std::time::Duration;
 const PROBE_EVERY: Duration = Duration::from_millis(50);
 
 impl World {
-    /// Takes notice of a newly applied state: a new epoch of this node's own is renewed at once.
+    /// Reacts to a newly applied state. If this node holds a new epoch, it starts renewing immediately.
     pub fn follow_epoch(&mut self, node: usize) {
         let state = self.state(node);
         let me = id(node);
@@ -45,7 +45,7 @@ impl World {
         }
         let lease = state.settings.timing.lease();
         let before = agent.holder.replace(Holder::new(state.epoch, lease));
-        // The server of the epoch before may go on until that lease ends.
+        // The previous epoch's server may keep running until that lease expires.
         agent.old_deadline = before
             .filter(|holder| holder.valid(reading))
             .and_then(|holder| holder.deadline());
@@ -121,7 +121,7 @@ impl World {
         self.send(node, from, answer);
     }
 
-    /// Forgets the promise that binds longer than `promise`, but never a quarantine.
+    /// For a mutant: forgets a promise that lasts longer than `promise`, but never a quarantine.
     fn take_promise_back(&mut self, node: usize, promise: Duration) {
         let reading = self.reading(node);
         let up = Duration::from_micros(self.now - self.nodes[node].agent_since);
@@ -145,7 +145,8 @@ impl World {
         let state = self.state(node);
         let reading = self.reading(node);
         let mutant = self.mutant;
-        // An answer to this agent's former life would stand for a renewal of this one, which has the same number.
+        // A reply to the agent's previous incarnation would be mistaken for a reply to the current renewal with the
+        // same number.
         if incarnation != self.nodes[node].life {
             return;
         }
@@ -195,7 +196,7 @@ impl World {
         self.arm_deadline(node);
     }
 
-    /// Sets the clock for the moment at which the lease ends.
+    /// Schedules a timer for the lease's expiration.
     pub fn arm_deadline(&mut self, node: usize) {
         let Some(deadline) = self.deadline_of(node) else {
             return;
@@ -217,7 +218,7 @@ impl World {
             return;
         };
         if !reading.any_reached(deadline) {
-            // It was extended since, and its own timer is set; or a clock was slewed.
+            // Either the lease was extended and has its own timer, or a clock was slewed.
             return;
         }
         let Some(epoch) = self.agent(node).holder.as_ref().map(Holder::epoch) else {
@@ -237,7 +238,7 @@ impl World {
             Some(Mutant::ExtendedAfterItsEnd | Mutant::HolderNeverGivesUp) => {
                 let lease = self.state(node).settings.timing.lease();
                 self.agent(node).holder = Some(Holder::new(epoch, lease));
-                // Or it would be over again at this very moment.
+                // Otherwise the lease would expire again immediately.
                 self.agent(node).old_deadline = None;
                 self.agent_after(node, 0, Timer::Renew { epoch });
                 return;
@@ -247,7 +248,7 @@ impl World {
         self.fence(node, epoch, "the lease is over");
     }
 
-    /// Ends the server's processes, within the time that the terms allow, and tells everybody.
+    /// Kills the server's processes within the fence time, and then broadcasts a receipt.
     pub fn fence(&mut self, node: usize, epoch: Epoch, why: &str) {
         let longest = self.plan.settings.timing.fence_ms * MS;
         let delay = if self.rng.chance(300) {
@@ -343,7 +344,7 @@ impl World {
         self.send(node, from, Msg::Bound { next, bound });
     }
 
-    /// The question to support no epoch below `epoch` any more, and to take no more WAL from its holder.
+    /// Handles a request to pledge to `epoch`: support no earlier epoch, and receive no more WAL from its lease holder.
     pub fn on_ask_release(&mut self, node: usize, releasing: Releasing) {
         let next = releasing.epoch;
         let state = self.state(node);
@@ -361,7 +362,7 @@ impl World {
         let reading = self.reading(node);
         let bound = self.agent(node).voter.bound_for(next, reading) > Duration::ZERO
             && self.mutant != Some(Mutant::ReleaseWhileBound);
-        // A holder that may still write, or become able to, cannot stand by its word.
+        // A lease holder that may still write, or may become able to, cannot keep the pledge.
         let holds = self.agent(node).holder.as_mut().is_some_and(|holder| {
             holder.epoch() < next && holder.epoch() >= state.epoch && !holder.is_over(reading)
         });
@@ -388,7 +389,7 @@ impl World {
         self.agent_after(node, disk, Timer::PledgeSafe(releasing));
     }
 
-    /// The pledge is on disk: now the standby stops receiving.
+    /// Disconnects the standby from its upstream, now that the pledge is on disk.
     pub fn pledge_is_safe(&mut self, node: usize, releasing: Releasing) {
         if self.mutant != Some(Mutant::ReleaseNotDurable) {
             let pledge = self.nodes[node].disk.pledge.max(releasing.epoch);
@@ -408,7 +409,7 @@ impl World {
         let job = self.agent(node).job.is_some() || !self.may_report_position(node);
         let strays = self.mutant != Some(Mutant::StrayedDataCount);
         let server = &self.nodes[node].server;
-        // What a job is about to change is not told, nor what was written without a grant.
+        // Report no position for data that a job is about to change, or that was written without a grant.
         let data = server.data.filter(|data| !(job || data.strayed && strays));
         let agent = self.nodes[node].agent.as_ref();
         let ended = agent.and_then(|agent| agent.receipt).is_some_and(|receipt| {
@@ -450,7 +451,7 @@ impl World {
         );
     }
 
-    /// The include file of a server that follows nobody and acknowledges nothing.
+    /// Returns the configuration of a server that has no upstream and acknowledges no commits.
     pub fn conf_alone(&self, node: usize) -> Conf {
         Conf::alone(&self.state(node), id(node))
     }

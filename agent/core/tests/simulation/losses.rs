@@ -1,5 +1,7 @@
-//! Acknowledged commits, and which of them a new primary may lack: none, unless its grant says so. In `async` mode it may lack as much
-//! as the bound allows, of what the cluster could know; by an operator's word, anything.
+//! Tracks acknowledged commits and checks which of them a new primary may lack.
+//!
+//! None may be lost unless the grant allows it. In `async` mode, the loss that the cluster could have known about must
+//! be within the bound. If an operator accepts data loss, there is no limit.
 
 use crate::clock::{MS, Time};
 use crate::wal::Place;
@@ -8,7 +10,7 @@ use agent_core::cluster::{Cause, ClusterState, EpochChange};
 use agent_core::ids::Epoch;
 use std::collections::BTreeMap;
 
-/// How old the last word of a primary's end may be when it falls silent. What it wrote since then nobody knows.
+/// The maximum age of a primary's last reported end of WAL when it fails. Later writes are unknown to the cluster.
 const WORD: Time = 1_500 * MS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,13 +27,13 @@ struct Acknowledged {
 
 #[derive(Debug, Default)]
 pub struct Losses {
-    /// Those that must be there, in order.
+    /// The commits that must survive, in order.
     kept: Vec<Acknowledged>,
-    /// What the grants since the last promotion allow to lose.
+    /// The loss that each grant since the last promotion allows.
     allowed: BTreeMap<Epoch, Allowed>,
-    /// The newest epoch whose grant allows one.
+    /// The latest epoch whose grant allows a loss.
     lossy: Epoch,
-    /// The newest epoch for which an operator's word frees the next grant as well, whatever the feature level is by then.
+    /// The latest epoch whose accepted data loss also applies to the next grant, whatever the feature level is by then.
     freed: Option<Epoch>,
 }
 
@@ -44,7 +46,8 @@ impl Losses {
     pub fn granted(&mut self, before: &ClusterState, change: &EpochChange) {
         let epoch = before.epoch.next();
         let by_word = change.cause == Cause::ManualFailover && change.may_lose_bytes.is_some();
-        // Rules by names alone forget with an accepted loss what was acknowledged before (docs/safety.md, section 6).
+        // Rules that list only node names forget earlier acknowledgments once a loss is accepted (docs/safety.md,
+        // section 6).
         let freed = self.freed == Some(before.epoch) && before.promotion.is_none();
         if (by_word && before.level == 0) || freed {
             self.freed = Some(epoch);
@@ -80,10 +83,10 @@ impl World {
         }
     }
 
-    /// A commit was acknowledged: it must be there, and stay.
+    /// Checks that the latest primary has a newly acknowledged commit, and records that the commit must survive.
     pub fn check_kept(&mut self, node: usize, place: Place) {
         let epoch = self.nodes[node].server.epoch;
-        // Nothing but its lease keeps a server that asks nobody from acknowledging more.
+        // Only the lease stops an asynchronous primary from acknowledging more commits.
         if self.checks.losses.lossy > epoch && self.nodes[node].unguarded {
             return;
         }
@@ -104,7 +107,8 @@ impl World {
         self.checks.losses.require(place, self.now);
     }
 
-    /// A server was promoted under `epoch` at `place`. It may do so late, when the next grant has been given.
+    /// Checks the commits that are lost by a promotion in `epoch` at `place`. The promotion may happen late, after the
+    /// next grant.
     pub fn check_nothing_lost(&mut self, epoch: Epoch, place: Place) {
         let later = self.checks.losses.allowed.split_off(&epoch.next());
         let allowed = std::mem::replace(&mut self.checks.losses.allowed, later);

@@ -1,8 +1,13 @@
-//! The seeded simulator: whole clusters of the real decisions, over a network, clocks, disks and servers that misbehave.
+//! A deterministic simulator that runs the production decision code of whole clusters against faulty networks, clocks,
+//! disks and servers.
 //!
-//! A run is decided by its seed. `PGCTL_SIM_SEEDS` says how many are run (5,000 unless told), `PGCTL_SIM_SEED=n`
-//! replays one and tells everything that happens in it. `PGCTL_SIM_FIRST` is the first seed, `PGCTL_SIM_THREADS` says how many run at
-//! once (2), `PGCTL_SIM_MUTANT=Name` has them run without one rule:
+//! The seed determines the entire run. Environment variables:
+//!
+//! * `PGCTL_SIM_SEEDS`: the number of seeds to run (default 5,000).
+//! * `PGCTL_SIM_FIRST`: the first seed.
+//! * `PGCTL_SIM_THREADS`: the number of concurrent runs (default 2).
+//! * `PGCTL_SIM_MUTANT`: the name of a mutant, which disables one safety rule.
+//! * `PGCTL_SIM_SEED`: a single seed to replay with a full trace.
 //!
 //! ```text
 //! PGCTL_SIM_SEED=4711 cargo test -p agent-core --test simulation one_seed -- --ignored --nocapture
@@ -63,7 +68,8 @@ fn run(seed: u64, mutant: Option<Mutant>) -> Outcome {
     World::new(seed, mutant, false).run()
 }
 
-/// Runs seeds until `enough` says so; gives the failures, in the order of their seeds, and how many were run.
+/// Runs `seeds` seeds, stopping early after `most` failures. Returns the failures in seed order, the number of runs and
+/// the coverage totals.
 fn sweep(first: u64, seeds: u64, mutant: Option<Mutant>, most: usize) -> (Vec<(u64, Outcome)>, u64, Total) {
     let next = AtomicU64::new(first);
     let failures = std::sync::Mutex::new(Vec::new());
@@ -184,7 +190,7 @@ fn every_mutant_is_caught() {
     assert!(survivors.is_empty(), "not caught: {survivors:?}");
 }
 
-/// Runs seeds of worlds that wait for fence devices; gives the violations.
+/// Runs seeds with STONITH required, and returns the violations.
 fn sweep_with_stonith(seeds: u64, mutant: Option<Mutant>) -> Vec<(u64, String)> {
     let next = AtomicU64::new(0);
     let violations = std::sync::Mutex::new(Vec::new());
@@ -219,8 +225,8 @@ fn no_seed_violates_anything_where_the_others_machine_must_be_off() {
     assert!(violations.is_empty(), "{violations:?}");
 }
 
-/// The other half of the argument for `stonith = required`: where it is in force, not even a lease whose arithmetic is
-/// wrong lets two servers write.
+/// The second half of the argument for `stonith = required`: it prevents two writable servers even if the lease timing
+/// constraint is violated.
 #[test]
 fn a_lease_that_is_too_short_does_no_harm_where_the_others_machine_must_be_off() {
     let seeds = number("PGCTL_SIM_STONITH_SEEDS").unwrap_or(1_000);

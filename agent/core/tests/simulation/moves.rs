@@ -1,5 +1,5 @@
-//! A node gets another address. The others find it when they have looked its name up, each in its own time: a resolver may
-//! hang, and a record may be gone.
+//! Simulates address changes. Each other node finds the new address only when its own name lookup completes. A resolver
+//! may hang, and a DNS record may disappear.
 
 use crate::clock::{MS, Time};
 use crate::event::Msg;
@@ -7,7 +7,7 @@ use crate::mutants::Mutant;
 use crate::raft::id;
 use crate::world::World;
 
-/// The longest that a look-up takes.
+/// The maximum duration of a name lookup.
 const SLOW: Time = 8_000 * MS;
 
 impl World {
@@ -18,7 +18,7 @@ impl World {
         for other in 0..self.nodes.len() {
             let until = now + self.rng.mostly_short(50 * MS, SLOW);
             self.net.lose(other, node, until);
-            // Connections are those of the old address.
+            // Connections to the old address break.
             let server = &mut self.nodes[other].server;
             if other == node || server.receiver.as_ref().is_some_and(|r| r.upstream == node) {
                 server.receiver = None;
@@ -26,16 +26,16 @@ impl World {
         }
     }
 
-    /// Nobody finds `node` any more: with a machine its record may go, too.
+    /// Makes `node` unresolvable, as when its DNS record is deleted with its machine.
     pub fn record_is_gone(&mut self, node: usize) {
         for other in 0..self.nodes.len() {
             self.net.lose(other, node, Time::MAX);
         }
     }
 
-    /// Whether `from` knows where to send this.
+    /// Returns whether `from` has a working address for sending `msg` to `to`.
     pub fn finds(&self, from: usize, to: usize, msg: &Msg) -> bool {
-        // Answers go back to where the question came from.
+        // Replies go to the source address of the request.
         let answer = matches!(
             msg,
             Msg::Renewed { .. } | Msg::Bound { .. } | Msg::Released { .. } | Msg::Proposed { .. }
@@ -51,7 +51,7 @@ impl World {
         answer || self.net.knows(from, to, self.now) || (renewal && self.net.has_heard(from, to))
     }
 
-    /// For the mutant that takes an epoch up only when every name is resolved.
+    /// For the mutant that starts an epoch only when every name is resolved.
     pub fn waits_for_names(&self, node: usize) -> bool {
         let all = 0..self.nodes.len();
         self.mutant == Some(Mutant::EpochWaitsForNames)

@@ -1,4 +1,5 @@
-//! What the protocol would be without one of its clauses. Each must show in a bounded number of runs.
+//! Mutants: variants of the protocol that each break one safety rule. The simulator must catch each within a bounded
+//! number of runs.
 
 use crate::plan::Fault;
 use crate::world::World;
@@ -42,43 +43,48 @@ pub enum Mutant {
     ThawedByAProbe,
     /// A server that could not be frozen is not killed either.
     FailedFreezeIgnored,
-    /// Rules and pledges go by nodes: a copy stands for what the data before it had acknowledged.
+    /// Rules and pledges identify nodes instead of data directories, so a copy counts for the commits that the previous
+    /// data acknowledged.
     DataGoByTheirNode,
-    /// A server that was promoted by hand tells positions, on a timeline that counts like any other.
+    /// A manually promoted server reports positions, and its timeline counts like a granted one.
     StrayedDataCount,
-    /// Fencing is about epochs, and not about what is there now.
+    /// A server is fenced only once per epoch, even if it becomes writable again.
     FencedOnceIsEnough,
-    /// What a grant has shown is no proof for later gates.
+    /// Later promotion gates do not reuse a grant as proof.
     GrantsProveNothing,
-    /// Nobody has heard how far the primary came, so there is nothing to lose.
+    /// If the primary's end of WAL is unknown, no loss is assumed.
     UnknownLagIsNone,
     ReceiptBeforeTheEnd,
-    /// Agents that have not said what they understand are taken for new ones.
+    /// Agents are assumed to support the latest feature level, whatever they have reported.
     LevelOfTheMostRises,
     EpochWaitsForNames,
     AddressesLookedUpOnce,
-    /// The holder's server is promoted with whatever data it has by then.
+    /// The lease holder's server is promoted even if its data directory has changed since the grant.
     WhateverIsThereIsPromoted,
-    /// A grant that an agent does not know of yet is none.
+    /// An agent with outdated state treats a grant that it does not know yet as divergence.
     StrayedByAnOldState,
     /// An agent restarts with an older state than it has applied, while its server keeps running.
     CommitIndexSavedLate,
 }
 
 impl Mutant {
-    /// Too rare to be waited for. Either of the first two needs a receipt of one life of the agent and a lease of its
-    /// next one under the same epoch, and a server that was promoted once under an epoch is fenced before it is promoted
-    /// again: so the first life must have been fenced between its grant and its promotion, and the second must have its
-    /// lease before anybody acts on the receipt. The third needs two grants on their way at once, both to nodes that pass
-    /// every other clause of the gate. The tests of the voter and of `apply` hold these clauses, one by one.
+    /// Mutants that random runs trigger too rarely. Unit tests of the voter and of `apply` cover each of these rules
+    /// instead.
+    ///
+    /// The first two need a receipt from one incarnation of the agent and a lease of the next in the same epoch. A
+    /// server that was promoted in an epoch is fenced before it is promoted again. So the first incarnation must be
+    /// fenced between its grant and its promotion, and the second must obtain its lease before any node acts on the
+    /// receipt.
+    ///
+    /// The third needs two concurrent grants, both to nodes that pass every other check of the gate.
     pub const RARE: [Mutant; 3] = [
         Mutant::ReceiptEndsQuarantine,
         Mutant::ReceiptCoversLaterIncarnations,
         Mutant::EpochWithoutCompare,
     ];
 
-    /// Those that must be caught by trouble that leaves disks, timelines and addresses alone. They meet no other: it would
-    /// only make what shows them rarer.
+    /// Mutants that must be caught by faults that do not affect disks, timelines or addresses. Their runs have no other
+    /// faults, which would only make the triggering sequences rarer.
     pub const PLAIN: [Mutant; 31] = [
         Mutant::PromiseAsShortAsLease,
         Mutant::PromiseTakenBack,
@@ -113,7 +119,7 @@ impl Mutant {
         Mutant::CommitIndexSavedLate,
     ];
 
-    /// Those that must be caught where what evidence rests on is lost or changed.
+    /// Mutants that must be caught by faults that destroy or change the basis of the gate's evidence.
     pub const DEEP: [Mutant; 11] = [
         Mutant::DataGoByTheirNode,
         Mutant::StrayedDataCount,
@@ -128,8 +134,8 @@ impl Mutant {
         Mutant::StrayedByAnOldState,
     ];
 
-    /// A seed that showed a mutant which hardly any seed shows: it is tried before all the others, which are needed again only
-    /// once the model has changed (the test tells the new one then).
+    /// Returns a seed known to catch a mutant that few seeds catch. It is tried first. The full search is needed only
+    /// after the model changes, and the test then prints the new seed.
     pub fn known_seed(self) -> Option<u64> {
         Some(match self {
             Mutant::DeadlineFromTheAnswer => 3_405,
@@ -141,7 +147,7 @@ impl Mutant {
         })
     }
 
-    /// The mixture that shows the mutant, where hardly any other does.
+    /// Returns the fault mix for a mutant that hardly any other mix catches.
     pub fn trouble(self) -> Option<&'static [Fault]> {
         match self {
             Mutant::PromiseTakenBack => {
@@ -154,7 +160,7 @@ impl Mutant {
         }
     }
 
-    /// What the mutants of the gate show it instead of the recorded rules.
+    /// Returns the state that the coordinator sees under a mutant of the gate.
     pub fn coordinators_state(mutant: Option<Mutant>, state: &ClusterState) -> Option<ClusterState> {
         let mut state = match mutant? {
             Mutant::GateWithoutQuorum | Mutant::DegradedCountsAsCovered => state.clone(),
@@ -165,7 +171,7 @@ impl Mutant {
                 }
                 return Some(state);
             }
-            // Every number counts as one that was granted.
+            // Every timeline number counts as granted.
             Mutant::StrayedDataCount => {
                 let mut state = state.clone();
                 if let Some(oldest) = state.history.front_mut() {
@@ -179,7 +185,7 @@ impl Mutant {
         Some(state)
     }
 
-    /// What the mutants of `apply` leave behind.
+    /// Alters the state after `apply`, for the mutants of `apply`.
     pub fn after_apply(
         mutant: Option<Mutant>,
         before: &ClusterState,
@@ -236,7 +242,7 @@ fn forget_rules(mutant: Option<Mutant>, rules: &mut Vec<SyncRule>) {
 }
 
 impl World {
-    /// The command as the mutants of `apply` take it.
+    /// Returns the command as the mutants of `apply` process it.
     pub fn mutated(&self, command: &Command, state: &mut ClusterState) -> Command {
         let mut command = command.clone();
         if let Command::ChangeEpoch(change) = &mut command {

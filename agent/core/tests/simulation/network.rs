@@ -1,10 +1,10 @@
-//! Who hears whom. A link is cut in one direction or in both; what is sent over an open one may be lost or late. Whoever has
-//! a new address is found only by those who have looked it up.
+//! Simulates the network. A link can be cut in one or both directions, and messages on an open link may be lost or
+//! delayed. A node with a new address is reachable only by nodes that have resolved it.
 
 use crate::clock::{MS, Time};
 use crate::rng::Rng;
 
-/// A firewall's or a full queue's idea of UDP.
+/// How a firewall or a full queue treats UDP datagrams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Datagrams {
     Pass,
@@ -16,17 +16,18 @@ pub enum Datagrams {
 pub struct Network {
     nodes: usize,
     cut: Vec<bool>,
-    /// What happens to datagrams, and to nothing else, on their way from one node to another.
+    /// The treatment of datagrams on each directed link. Other traffic is unaffected.
     datagrams: Vec<Datagrams>,
-    /// Until when one node has only an address of another that is none any more.
+    /// For each pair of nodes, the time until which the first has only an outdated address of the second.
     lost: Vec<Time>,
-    /// Who has had a datagram from where the other is now: renewals go there as well.
+    /// For each pair of nodes, whether the first has received a datagram from the second's current address. Renewals
+    /// are also sent there.
     heard: Vec<bool>,
-    /// When each node got its address.
+    /// When each node got its current address.
     moved: Vec<Time>,
     /// Datagrams lost, per thousand.
     pub loss: u64,
-    /// The longest delay of what is not lost.
+    /// The maximum delay of a delivered message.
     pub longest: Time,
 }
 
@@ -48,12 +49,12 @@ impl Network {
         !self.cut[from * self.nodes + to]
     }
 
-    /// Whether a connection between the two can live.
+    /// Returns whether the link is open in both directions, as a connection requires.
     pub fn both(&self, a: usize, b: usize) -> bool {
         self.open(a, b) && self.open(b, a)
     }
 
-    /// Whether `from` knows where `to` is.
+    /// Returns whether `from` has the current address of `to`.
     pub fn knows(&self, from: usize, to: usize, now: Time) -> bool {
         self.lost[from * self.nodes + to] <= now
     }
@@ -63,7 +64,7 @@ impl Network {
         self.both(from, to) && self.knows(from, to, now)
     }
 
-    /// `from` does not find `to` before `until`.
+    /// Makes `from` unable to resolve `to` before `until`.
     pub fn lose(&mut self, from: usize, to: usize, until: Time) {
         if from != to {
             self.lost[from * self.nodes + to] = until;
@@ -79,7 +80,7 @@ impl Network {
         self.moved[node]
     }
 
-    /// A datagram has arrived, which says where it came from.
+    /// Records that `by` has learned the address of `of` from a datagram.
     pub fn hear(&mut self, by: usize, of: usize) {
         self.heard[by * self.nodes + of] = true;
     }
@@ -88,7 +89,7 @@ impl Network {
         self.heard[by * self.nodes + of]
     }
 
-    /// Every look-up succeeds.
+    /// Makes every name lookup succeed.
     pub fn find_all(&mut self) {
         self.lost.fill(0);
     }

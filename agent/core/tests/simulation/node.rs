@@ -1,4 +1,4 @@
-//! A node: what its agent and its server keep, on disk and in memory.
+//! The state of a simulated node: its agent and its server, on disk and in memory.
 
 use crate::clock::{Clock, Time};
 use crate::event::Event;
@@ -15,7 +15,7 @@ use agent_core::time::ClockReading;
 use agent_core::view::{ClusterView, FenceReceipt};
 use std::time::Duration;
 
-/// What an agent keeps on disk.
+/// An agent's persistent state.
 #[derive(Debug, Clone, Default)]
 pub struct AgentDisk {
     pub pledge: Epoch,
@@ -26,14 +26,14 @@ pub struct AgentDisk {
     pub conversion: Conversion,
 }
 
-/// What an agent keeps in memory.
+/// An agent's in-memory state.
 #[derive(Debug)]
 pub struct Agent {
     /// Index of the newest applied entry.
     pub applied: usize,
     pub voter: Voter,
     pub holder: Option<Holder>,
-    /// The deadline of the epoch before, while the same node goes on in a new one and has no majority yet.
+    /// The previous epoch's deadline, while the same node holds a new epoch that no majority has confirmed yet.
     pub old_deadline: Option<ClockReading>,
     pub support: Support,
     pub fenced: Epoch,
@@ -45,7 +45,7 @@ pub struct Agent {
     pub coordinator: CoordinatorMemory,
     pub switchover_seen: Option<(RequestId, bool)>,
     pub job: Option<Job>,
-    /// The highest number that a timeline had here when the data strayed.
+    /// The highest timeline known on this node when its data diverged.
     pub strayed_on: u32,
     pub opening: Option<Epoch>,
     pub marking: Option<SyncRule>,
@@ -56,7 +56,7 @@ pub struct Agent {
     pub coordinate_pending: bool,
     pub explain: Vec<Reason>,
     pub coordinator_reasons: Vec<Reason>,
-    /// For the mutant that counts its lease from the answer: who has answered which renewal.
+    /// For the mutant that measures its lease from the reply: the renewal round and the voter of each reply.
     pub answers: Vec<(u64, NodeId)>,
     pub tasks: Tasks,
 }
@@ -65,34 +65,34 @@ pub struct Agent {
 pub struct Node {
     pub kind: MemberKind,
     pub clock: Clock,
-    /// Counts the starts of the agent: its incarnation.
+    /// The number of times that the agent has started.
     pub life: u64,
     pub agent: Option<Agent>,
     pub disk: AgentDisk,
-    /// Where its replicated state was when its agent last stopped.
+    /// The applied index when the agent last stopped.
     pub applied_floor: usize,
-    /// The agent does nothing.
+    /// The agent is frozen.
     pub frozen: bool,
-    /// Neither does the server.
+    /// The whole machine is frozen, including the server.
     pub suspended: bool,
-    /// When it last went on after that: its clocks had run, and it needs a moment to see so.
+    /// When the machine last resumed. Its clocks kept running, and it needs a moment to notice.
     pub resumed: Option<Time>,
     pub kept: Vec<Event>,
-    /// The server runs without an agent that watches its lease.
+    /// The server is running with nothing to enforce its lease.
     pub unguarded: bool,
-    /// When its agent was started, or went on.
+    /// When the agent last started or resumed.
     pub agent_since: Time,
-    /// It runs the version before.
+    /// The agent runs the previous version.
     pub old: bool,
-    /// When it last went back to that.
+    /// When the agent was last downgraded.
     pub went_back: Option<Time>,
     pub slow_until: Time,
-    /// WAL does not get through to it.
+    /// The node receives no WAL until this time.
     pub starved_until: Time,
-    /// Until then a server here does not end when it is killed.
+    /// Until this time, the server's processes do not exit when killed.
     pub unending_until: Time,
     pub lag_until: Time,
-    /// The process that ends the server at the lease's end; `None` where the run has no guards.
+    /// The guard, which kills the server when the lease expires. `None` in runs without guards.
     pub guard: Option<Watch>,
     /// The guard has frozen the server. Holds the server's events until it continues.
     pub halted: Option<Vec<Event>>,

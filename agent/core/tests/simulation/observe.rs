@@ -1,4 +1,4 @@
-//! What a look at a server shows.
+//! Builds the agent's observation of a simulated server.
 
 use crate::clock::MS;
 use crate::mutants::Mutant;
@@ -11,7 +11,7 @@ use agent_core::view::{PgObservation, PrimaryView, Receiver, Server, StandbyConn
 use agent_core::vitals::{Pulse, Vitals};
 
 impl World {
-    /// What a look at the server shows to the agent of this node.
+    /// Returns the observation that this node's agent version would make.
     pub fn observe(&self, node: usize) -> PgObservation {
         self.as_told(node, self.seen_by_the_newest(node))
     }
@@ -102,7 +102,7 @@ impl World {
         self.nodes[node].server.data.map(|data| data.id)
     }
 
-    /// A hung server answers no probe; disks and connections do not fail here.
+    /// Returns the probe results. A hung server fails every probe; disk and connection failures are not simulated.
     fn vitals(&self, node: usize) -> Vitals {
         let server = &self.nodes[node].server;
         let hangs = server.hung_until > self.now && !matches!(server.run, Run::Down | Run::Starting);
@@ -120,7 +120,8 @@ impl World {
         }
     }
 
-    /// A row of `pg_stat_replication`. The mutant without epochs in its names sees the ones that it expects.
+    /// Builds a row of `pg_stat_replication`. The mutant whose standby names lack the epoch sees the names that it
+    /// expects.
     fn seen(&self, node: usize, sender: &Sender) -> StandbyConnection {
         let mut application_name = sender.name.clone();
         if self.mutant == Some(Mutant::NameWithoutEpoch) {

@@ -1,4 +1,4 @@
-//! The operator: what is ordered while all else goes wrong.
+//! Simulates an operator who issues commands while faults occur.
 
 use crate::clock::Time;
 use crate::event::Event;
@@ -24,7 +24,7 @@ impl World {
             Fault::RollingRestart => {
                 let state = self.raft.newest();
                 if state.level < 2 {
-                    // No agent would propose it.
+                    // No agent would propose a restart at this feature level.
                     return;
                 }
                 let nodes = state.data_members().map(|(node, _)| node).collect();
@@ -74,7 +74,7 @@ impl World {
                     _ => *self.rng.pick(&[SyncMode::Quorum, SyncMode::Strict]),
                 };
                 let mut settings = Settings { sync_mode, ..old };
-                // A mutant's terms are wrong already and would be refused.
+                // A mutant's timing already violates the constraint, so a change would be rejected.
                 if settings.timing.is_sound() {
                     let fence_ms = settings.timing.fence_ms;
                     settings.timing = timing(&mut self.rng);

@@ -1,4 +1,4 @@
-//! What a seed decides before its run begins: the nodes, the settings, the faults that may come.
+//! The parameters of a run, drawn from its seed: nodes, settings and possible faults.
 
 use crate::clock::{MS, Time};
 use crate::mutants::Mutant;
@@ -8,7 +8,7 @@ use agent_core::cluster::{MemberKind, Settings, SyncMode};
 use agent_core::timing::Timing;
 use std::collections::BTreeMap;
 
-/// A kind of trouble. Each run has a subset of them, so that rare mixtures come up too.
+/// A kind of fault. Each run uses a subset, so that rare combinations also occur.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     AgentCrash,
@@ -34,19 +34,19 @@ pub enum Fault {
     Settings,
     Voters,
     Datagrams,
-    /// Every agent but the primary's is restarted, as an upgrade would.
+    /// All agents except the primary's restart, as during an upgrade.
     RestartOthers,
-    /// A name or an address leads standbys to whatever primary there is.
+    /// A wrong name or address routes standbys to any running primary.
     Misroute,
     /// A data directory is emptied, or swapped for an older copy.
     Disk,
-    /// Somebody promotes a standby, past the agents.
+    /// A standby is promoted manually, bypassing the agents.
     ByHand,
-    /// Whoever is granted the next epoch dies.
+    /// The next lease holder crashes after its grant.
     Doomed,
-    /// The primary's machine dies, and stays away for long.
+    /// The primary's machine fails and stays down for a long time.
     Silence,
-    /// The primary's server does not end when it is killed.
+    /// The primary's server does not exit when killed.
     Unending,
     /// A node gets another address.
     Moved,
@@ -100,7 +100,7 @@ impl Fault {
         Fault::Switchover,
     ];
 
-    /// Those that touch what evidence rests on: disks, timelines, processes, names.
+    /// Faults that affect the basis of the gate's evidence: disks, timelines, processes and names.
     const DEEP: [Fault; 7] = [
         Fault::Disk,
         Fault::ByHand,
@@ -137,7 +137,7 @@ impl Fault {
         &[Fault::Moved, Fault::Moved, Fault::NodeCrash, Fault::AgentCrash],
     ];
 
-    /// Mixtures that aim at one part of the protocol.
+    /// Fault mixes that each target one part of the protocol.
     const THEMES: [&'static [Fault]; 10] = [
         &[Fault::Settings, Fault::Settings, Fault::Datagrams, Fault::OneWay],
         &[Fault::Datagrams, Fault::RestartOthers],
@@ -196,39 +196,39 @@ impl Fault {
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub kinds: Vec<MemberKind>,
-    /// How many of the nodes vote at first; the others are spare.
+    /// The number of initial voters. The other nodes are spares.
     pub voters: usize,
     pub settings: Settings,
     pub faults: Vec<Fault>,
-    /// When the first fault may come.
+    /// The earliest time of a fault.
     pub quiet: Time,
-    /// When the last one may.
+    /// The latest time of a fault.
     pub horizon: Time,
-    /// The mean pause between two.
+    /// The mean interval between faults.
     pub pause: Time,
-    /// Each node has a guard, which works although its agent does not.
+    /// Each node has a guard, which keeps working if its agent fails.
     pub guards: bool,
     /// Guards freeze a server before they kill it.
     pub suspends: bool,
-    /// Machines on which nothing takes long.
+    /// The machines are fast, so all operations are short.
     pub quick: bool,
-    /// How often a change of epoch draws a fault upon itself, per thousand.
+    /// The probability that an epoch change triggers an extra fault, per thousand.
     pub at_grants: u64,
     pub raw_ppm: Vec<i64>,
     /// Time between two commits.
     pub commit_every: Time,
-    /// Whose agents are of the version before at first.
+    /// For each node, whether its agent initially runs the previous version.
     pub old: Vec<bool>,
-    /// There is a repository, and nodes get their copies from there.
+    /// The cluster has a repository, from which nodes restore their data.
     pub repository: bool,
     pub longest_copy: Time,
-    /// What each node is for.
+    /// The tags of each node.
     pub tags: Vec<BTreeMap<String, String>>,
     /// How long each standby takes to replay WAL that it has received.
     pub replay_lag: Vec<Time>,
     /// The agents run the tasks in `crate::tasks`, and control a pooler.
     pub tasks: bool,
-    /// Of the checkpoints with which those tasks prepare a switchover.
+    /// The maximum duration of the checkpoint that prepares a switchover.
     pub longest_checkpoint: Time,
     pub defect: Option<Defect>,
 }
@@ -260,7 +260,7 @@ impl Plan {
             switchover_deadline_ms: rng.between(1_000, 4_000),
             ..Settings::default()
         };
-        // Without a draw of its own: what a seed stands for stays the same.
+        // Derived without a random number, so that existing seeds keep their meaning.
         settings.hang_after_ms = settings.switchover_deadline_ms.min(2_000);
         if mutant == Some(Mutant::PromiseAsShortAsLease) {
             settings.timing.promise_ms = settings.timing.lease_ms;
@@ -379,7 +379,7 @@ impl Plan {
     }
 }
 
-/// Terms with no millisecond to spare: whatever the inequality forgets shows.
+/// Draws lease timing with no slack, so that any omission in the timing constraint causes a violation.
 pub fn timing(rng: &mut Rng) -> Timing {
     let lease_ms = *rng.pick(&[300, 400, 800, 2_000]);
     let fence_ms = *rng.pick(&[50, 100, 150]);

@@ -1,4 +1,5 @@
-//! A PostgreSQL of positions: it starts, streams, promotes, commits, waits for standbys as the real one does, and dies.
+//! A model of PostgreSQL that tracks only WAL positions. It starts, streams, promotes, commits, waits for synchronous
+//! standbys and crashes like a real server.
 
 use crate::clock::{MS, Time};
 use crate::mutants::Mutant;
@@ -23,13 +24,13 @@ pub enum Run {
     Starting,
     Standby,
     Primary,
-    /// A clean shutdown is under way.
+    /// A clean shutdown is in progress.
     Stopping,
-    /// It was killed, and some of its processes are still there. They answer nobody.
+    /// The server was killed, but some processes have not exited. They do not respond.
     Ending,
 }
 
-/// `synchronous_standby_names`, read.
+/// A parsed `synchronous_standby_names`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyncNames {
     pub text: String,
@@ -49,7 +50,7 @@ impl SyncNames {
     }
 }
 
-/// The include file: where to stream from, and `synchronous_standby_names`.
+/// The include file's upstream and `synchronous_standby_names`.
 type File = (Option<(usize, Upstream)>, Rc<SyncNames>);
 
 /// The other settings in the include file.
@@ -64,7 +65,7 @@ pub struct Options {
     pub source: Option<Upstream>,
 }
 
-/// A walsender, as the primary has it.
+/// A WAL sender on the upstream server.
 #[derive(Debug)]
 pub struct Sender {
     pub conn: u64,
@@ -74,7 +75,7 @@ pub struct Sender {
     pub sent: u64,
     pub last_arrival: Time,
     pub conf: Rc<SyncNames>,
-    /// Told to read its configuration again, and has not yet.
+    /// A configuration reload that was signaled but not yet processed.
     pub pending: Option<(Time, Rc<SyncNames>)>,
 }
 
@@ -84,7 +85,7 @@ impl Sender {
     }
 }
 
-/// A walreceiver, as the standby has it.
+/// A standby's WAL receiver.
 #[derive(Debug)]
 pub struct Receiver {
     pub conn: u64,
@@ -97,7 +98,7 @@ pub struct Receiver {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Who {
     Client,
-    /// The first row of an epoch.
+    /// The first commit of an epoch.
     Row(Epoch),
 }
 
@@ -113,47 +114,47 @@ pub struct Data {
     pub place: Place,
     pub control_timeline: u32,
     pub state: ControlState,
-    /// The highest number of a timeline that is known here, whoever began it.
+    /// The highest timeline known to this data directory, whichever server created it.
     pub newest: u32,
     /// A copy that no server has recovered yet.
     pub unrecovered: bool,
-    /// It is marked: somebody wrote to it without a grant.
+    /// The directory is marked as diverged, because it was written without a grant.
     pub strayed: bool,
 }
 
 #[derive(Debug)]
 pub struct Server {
-    /// Changes with each start and each end of the server's processes.
+    /// Incremented whenever the server's processes start or exit.
     pub life: u64,
     pub run: Run,
     pub data: Option<Data>,
     pub upstream: Option<(usize, Upstream)>,
     pub names: Rc<SyncNames>,
-    /// What its include file says.
+    /// The contents of the include file.
     file: Option<File>,
     file_options: Options,
     pub options: Options,
     pub backlog: Backlog,
     pub streams_from_source: bool,
-    /// What the checkpointer has told the backends: commits have to wait.
+    /// Whether commits wait for standbys, as the checkpointer has published to the backends.
     pub commits_wait: bool,
     pub receiver: Option<Receiver>,
     pub senders: Vec<Sender>,
     pub released: u64,
     pub waiting: VecDeque<Commit>,
-    /// The epoch under which it was promoted.
+    /// The epoch in which the server was promoted.
     pub epoch: Epoch,
-    /// When somebody promoted it without one.
+    /// When the server was promoted manually, without a grant.
     pub by_hand: Option<Time>,
-    /// It was killed and goes on, at the latest until this reading of its clocks.
+    /// The server was killed but keeps serving, at most until this clock reading.
     pub serves_until: Option<ClockReading>,
     pub hung_since: Time,
     pub hung_until: Time,
-    /// Only its postmaster is gone: the sessions go on until then.
+    /// Only the postmaster is dead. The sessions continue until this time.
     pub headless_until: Option<Time>,
 }
 
-/// Something that happens inside a server.
+/// An event inside a server.
 #[derive(Debug, Clone)]
 pub enum Step {
     Started,
@@ -163,24 +164,24 @@ pub enum Step {
     },
     Checkpointed,
     Beat,
-    /// The postmaster has read its configuration again.
+    /// The postmaster has reloaded its configuration.
     Reloaded,
     SenderReads {
         conn: u64,
     },
     CheckpointerReads,
     HeadlessEnds,
-    /// The lease of a server that was killed in vain may be over.
+    /// The lease of a server that survived a kill may have expired.
     FallsSilent,
-    /// The last of its processes ends.
+    /// The server's last process exits.
     EndsAtLast,
-    /// A clean shutdown ends, whether or not the agent that asked for it still lives.
+    /// A clean shutdown completes, even if the agent that requested it has died.
     Stopped {
         epoch: Epoch,
     },
 }
 
-/// The one database of a run.
+/// The system identifier used in every run.
 pub const SYSTEM: SystemId = SystemId(7_000_000_000_000_000_001);
 const RECORD: u64 = 100;
 
@@ -299,7 +300,7 @@ impl World {
         self.server_after(node, delay, Step::Started);
     }
 
-    /// Tells the server to read its configuration again. Gives the time when its postmaster will have.
+    /// Signals the server to reload its configuration. Returns the delay until the postmaster has done so.
     pub fn reload_server(&mut self, node: usize, conf: &Conf) -> Time {
         self.nodes[node].server.file = Some((self.upstream_of(conf), Rc::new(self.names_of(conf))));
         self.nodes[node].server.file_options = self.options_of(node, conf);
@@ -308,7 +309,7 @@ impl World {
         delay
     }
 
-    /// Ends every process of the server at once.
+    /// Kills all of the server's processes immediately.
     pub fn kill_server(&mut self, node: usize) {
         let server = &mut self.nodes[node].server;
         if server.run == Run::Down && server.headless_until.is_none() {
@@ -329,7 +330,7 @@ impl World {
         self.note(|| format!("n{} server dead", node + 1));
     }
 
-    /// Ends the postmaster only: what a fence must not be.
+    /// Kills only the postmaster, which is not a valid fence.
     pub fn kill_postmaster(&mut self, node: usize) {
         if self.nodes[node].server.run != Run::Primary {
             self.kill_server(node);
@@ -373,7 +374,7 @@ impl World {
                 let server = &mut self.nodes[node].server;
                 server.commits_wait = !server.names.names.is_empty();
                 if !server.commits_wait {
-                    // It lets everybody go who still waits.
+                    // The checkpointer releases all waiting commits.
                     let all: Vec<Commit> = server.waiting.drain(..).collect();
                     for commit in all {
                         self.acknowledge(node, commit);
@@ -449,7 +450,7 @@ impl World {
         self.server_after(node, delay, Step::CheckpointerReads);
     }
 
-    /// Writes one commit; its session waits as long as it has to.
+    /// Writes one commit. Its session waits for standbys if the synchronous rule requires that.
     pub fn commit(&mut self, node: usize, size: u64, who: Who) -> Option<Place> {
         let now = self.now;
         if self.nodes[node].suspended || self.nodes[node].halted.is_some() {
@@ -483,7 +484,7 @@ impl World {
         place
     }
 
-    /// The session's reply leaves the server.
+    /// Acknowledges a commit to its session.
     pub fn acknowledge(&mut self, node: usize, commit: Commit) {
         self.check_acknowledged(node, commit);
         if let Who::Row(epoch) = commit.who {
@@ -491,7 +492,7 @@ impl World {
         }
     }
 
-    /// The data directories that have a commit, or had it when they were lost, for the checks.
+    /// Returns the data directories that contain a commit, including lost ones, for the invariant checks.
     pub fn holders_of(&self, commit: Place) -> Vec<Replica> {
         let there = (0..self.nodes.len()).filter_map(|node| Some((node, self.nodes[node].server.data?)));
         there

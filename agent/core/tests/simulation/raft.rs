@@ -1,5 +1,5 @@
-//! The replicated log, as its users see it: one order of entries, a coordinator that may be out of date, proposals and
-//! answers that get lost, nodes that apply late.
+//! A model of Raft as the agent experiences it: a single order of entries, a possibly stale leader, lost proposals and
+//! replies, and nodes that apply late.
 
 use crate::clock::{MS, Time};
 use crate::event::{Event, Msg};
@@ -11,24 +11,24 @@ use agent_core::ids::NodeId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// How long a coordinator that lost its majority goes on believing in itself, at most.
+/// The maximum time for which a deposed leader still believes that it leads.
 const BELIEVES: Time = 500 * MS;
 
 #[derive(Debug)]
 pub struct Raft {
     /// The state after each entry; the first is the empty one.
     pub states: Vec<Arc<ClusterState>>,
-    /// The entries that the version before cannot read.
+    /// The indexes of the entries that the previous version cannot read.
     pub new_entries: Vec<usize>,
-    /// The current voters: one set, or two in between.
+    /// The current voters: one set, or two during joint consensus.
     pub membership: Vec<BTreeSet<NodeId>>,
     pub leader: Option<usize>,
     pub term: u64,
-    /// Since when the leader has not reached a majority.
+    /// When the leader lost contact with a majority.
     lost_since: Option<Time>,
-    /// How long this absence must last before another is elected.
+    /// How long the leader must be without a majority before another is elected.
     patience: Time,
-    /// Former leaders that have not noticed yet: until when.
+    /// Deposed leaders, each with the time at which it will notice.
     pub stale: Vec<(usize, Time)>,
 }
 
@@ -55,11 +55,11 @@ impl Raft {
     }
 }
 
-/// What becomes of the log.
+/// An event of the Raft model.
 #[derive(Debug, Clone)]
 pub enum RaftEvent {
     Tick,
-    /// A proposal that the leader of `term` took is committed, if it still can be.
+    /// Commits a proposal that the leader of `term` accepted, if that is still possible.
     Commit {
         term: u64,
         from: usize,
@@ -89,7 +89,7 @@ impl World {
             })
     }
 
-    /// Whether `node` takes itself for the coordinator.
+    /// Returns whether `node` believes that it is the leader.
     pub fn believes_to_lead(&self, node: usize) -> bool {
         self.raft.leader == Some(node)
             || self
@@ -129,7 +129,7 @@ impl World {
         match self.raft.leader {
             Some(leader) if self.reaches_majority(leader) && self.is_voter(leader) => {
                 self.raft.lost_since = None;
-                // Whoever missed an entry gets it now.
+                // Catch up the nodes that missed an entry.
                 let last = self.raft.last_index();
                 for node in 0..self.nodes.len() {
                     let behind = self.nodes[node]
@@ -159,7 +159,7 @@ impl World {
         self.raft.membership.iter().any(|set| set.contains(&id(node)))
     }
 
-    /// Another node becomes the leader, if one can.
+    /// Elects a leader, if any voter reaches a majority.
     pub fn elect(&mut self) {
         let able: Vec<usize> = (0..self.nodes.len())
             .filter(|node| self.is_voter(*node) && self.reaches_majority(*node))
@@ -179,14 +179,14 @@ impl World {
         self.raft.term += 1;
         self.raft.lost_since = None;
         self.raft.patience = 0;
-        // A coordinator acts only once it has applied all that was committed before it.
+        // A coordinator acts only after it has applied all entries committed before its term.
         let last = self.raft.last_index();
         self.note(|| format!("n{} leads term {}", leader + 1, 0));
         self.apply_up_to(leader, last);
         self.look_soon(leader);
     }
 
-    /// Sends a command on its way to the leader.
+    /// Sends a proposal to the leader.
     pub fn send_proposal(&mut self, from: usize, ticket: u64, command: Command) {
         let to = if self.believes_to_lead(from) {
             Some(from)
@@ -205,7 +205,7 @@ impl World {
         }
     }
 
-    /// The node that got a proposal takes it, if it is the leader.
+    /// Accepts a proposal on node `at`, if that node is the leader.
     pub fn take_proposal(&mut self, at: usize, from: usize, ticket: u64, command: Box<Command>) {
         if self.raft.leader != Some(at) || !self.reaches_majority(at) {
             return;
@@ -233,7 +233,7 @@ impl World {
         if !self.reaches_majority(leader) {
             return;
         }
-        // The next leader may or may not have got the entry.
+        // The next leader may or may not have received the entry.
         let overtaken = self.raft.term != term;
         if overtaken && self.rng.chance(600) {
             return;
@@ -301,7 +301,7 @@ impl World {
         }
     }
 
-    /// Begins the walk to another set of voters, in Raft's two steps.
+    /// Starts a voter change through Raft's joint consensus.
     pub fn change_voters(&mut self, to: BTreeSet<NodeId>) {
         let Some(leader) = self.raft.leader else { return };
         if self.raft.membership.len() > 1 || !self.reaches_majority(leader) {
@@ -317,7 +317,7 @@ impl World {
         self.after(delay, Event::Raft(RaftEvent::Membership { term, sets: vec![to] }));
     }
 
-    /// Ends a walk that its leader did not live to end.
+    /// Completes a voter change whose leader failed midway.
     pub fn finish_voters(&mut self) {
         if self.raft.membership.len() > 1
             && self
@@ -330,7 +330,7 @@ impl World {
         }
     }
 
-    /// The founding entries: the cluster, and its voters.
+    /// Appends the bootstrap entries: the voters and the cluster.
     pub fn found(&mut self, command: &Command) {
         let voters = self.raft.membership.clone();
         self.append_membership(&voters);
@@ -339,7 +339,7 @@ impl World {
     }
 }
 
-/// Whether the version before cannot read it, or would take it for something else.
+/// Returns whether the previous version would reject or misinterpret `command`.
 fn needs_the_new_version(command: &Command) -> bool {
     match command {
         Command::RaiseLevel { .. } => true,

@@ -1,4 +1,4 @@
-//! WAL on its way from a primary to its standbys, and their word back.
+//! Simulates streaming replication: WAL sent to standbys, and their flush feedback.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -9,7 +9,7 @@ use crate::world::World;
 const CONNECTION_LIVES: Time = 1_500 * MS;
 
 impl World {
-    /// The regular life of a running server: it connects, notices dead connections, sends again.
+    /// Runs a server's periodic work: connects to its upstream, drops dead connections and resends WAL.
     pub fn beat(&mut self, node: usize) {
         self.server_after(node, 100 * MS, Step::Beat);
         if self.nodes[node].server.run == Run::Standby {
@@ -95,13 +95,13 @@ impl World {
             upstream
         };
         let up = &self.nodes[upstream].server;
-        // A standby passes on what it gets itself.
+        // A standby can cascade the WAL that it receives.
         let passes_on =
             up.run == Run::Standby && (up.receiver.is_some() || self.source_cluster_data().is_some());
         if !(up.run == Run::Primary || passes_on)
             || up.hung_until > now
             || !self.accepts_password(upstream, &self.nodes[node].server.options.password)
-            // Its slot is still in use by the connection before.
+            // The previous connection still holds the replication slot.
             || up.senders.iter().any(|sender| sender.node == node)
             || self.nodes[upstream].suspended
             || self.nodes[upstream].halted.is_some()
@@ -114,7 +114,8 @@ impl World {
         if !self.wal.would_stream(there, own) {
             return;
         }
-        // Two servers that were promoted by hand may share a number. What follows one of them finds no valid record at the other.
+        // Two manually promoted servers may share a timeline number. A standby of one finds no valid record on the
+        // other.
         if self.wal.is_foreign(own) && self.wal.is_foreign(there) && !self.wal.contains(there, own) {
             return;
         }
@@ -150,7 +151,7 @@ impl World {
         self.look_soon(upstream);
     }
 
-    /// Where a connection ends that should go to `upstream`, while names and addresses cannot be trusted.
+    /// Returns the server that a connection to `upstream` actually reaches while routing is faulty.
     fn somewhere(&mut self, node: usize, upstream: usize) -> usize {
         let primaries: Vec<usize> = (0..self.nodes.len())
             .filter(|other| *other != node && self.nodes[*other].server.run == Run::Primary)
@@ -215,7 +216,7 @@ impl World {
         true
     }
 
-    /// A standby tells how far it has flushed.
+    /// Sends the standby's flush position to its upstream.
     fn reply(&mut self, node: usize, conn: u64) {
         let server = &self.nodes[node].server;
         let (Some(receiver), Some(place)) = (&server.receiver, server.place()) else {
@@ -250,7 +251,7 @@ impl World {
         };
         let sender = &mut server.senders[at];
         sender.flush = sender.flush.max(lsn);
-        // What was sent after the signal is read only after the configuration.
+        // A WAL sender reloads its configuration before it reads feedback that was sent after the signal.
         if sender.pending.as_ref().is_some_and(|(told, _)| sent > *told) {
             sender.reread();
         }

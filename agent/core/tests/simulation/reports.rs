@@ -1,4 +1,4 @@
-//! What the nodes tell each other about themselves.
+//! Simulates the status reports that nodes exchange.
 
 use crate::event::Msg;
 use crate::mutants::Mutant;
@@ -10,7 +10,7 @@ use agent_core::view::{HolderReport, NodeReport, Restarted};
 use std::time::Duration;
 
 impl World {
-    /// Tells everybody how this node is.
+    /// Broadcasts this node's report.
     pub fn report(&mut self, node: usize) {
         let report = self.build_report(node);
         self.broadcast(node, &Msg::Report(report.into()));

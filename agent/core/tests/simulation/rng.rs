@@ -1,4 +1,4 @@
-//! The one source of chance: everything random in a run comes from its seed.
+//! The only source of randomness. Every random choice in a run derives from its seed.
 
 /// SplitMix64: small, fast, and the same on every machine.
 #[derive(Debug, Clone)]
@@ -27,12 +27,12 @@ impl Rng {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
-    /// True in `permille` of a thousand cases.
+    /// Returns true with a probability of `permille` per thousand.
     pub fn chance(&mut self, permille: u64) -> bool {
         self.below(1000) < permille
     }
 
-    /// From `low` to `high`, mostly near `low`: the heavy tail of every delay.
+    /// Returns a number from `low` to `high`, usually near `low`. Models heavy-tailed delays.
     pub fn mostly_short(&mut self, low: u64, high: u64) -> u64 {
         let u = self.below(1 << 16);
         let cubed = (u * u * u) >> 32;

@@ -1,5 +1,5 @@
-//! Fence devices: in some worlds the coordinator has the machine of a lost primary turned off, by a device that is slow
-//! and at times broken.
+//! Simulates STONITH. In some runs, the coordinator powers off a lost primary's machine through a slow and sometimes
+//! broken fence device.
 
 use crate::clock::MS;
 use crate::event::Event;
@@ -13,14 +13,14 @@ use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::WallTime;
 
 impl World {
-    /// The same world, whose cluster waits for fence devices.
+    /// Makes the cluster require STONITH before a failover.
     pub fn with_stonith(mut self) -> World {
         self.plan.settings.stonith = StonithMode::Required;
         self.plan.settings.stonith_pause_ms = 300;
         self
     }
 
-    /// The coordinator on `by` has `target` turned off.
+    /// Starts an attempt by the coordinator on `by` to power off `target`.
     pub fn turn_off(&mut self, by: usize, target: NodeId, epoch: Epoch) {
         let memory = &mut self.agent(by).coordinator.stonith;
         let tries = memory
@@ -43,7 +43,7 @@ impl World {
         self.healed || matches!(self.exam, Exam::Running { .. })
     }
 
-    /// The device has done its work, or has not.
+    /// Completes a power-off attempt, which may have failed.
     pub fn turned_off(&mut self, by: usize, target: usize, epoch: Epoch) {
         let works = self.device_is_well() || self.rng.chance(600);
         if works {
@@ -53,7 +53,7 @@ impl World {
             self.stop_agent(target);
             self.after(back_in, Event::Trouble(Trouble::PoweredOn { node: target }));
         }
-        // Whoever asked may have died meanwhile, or stands still: then another asks again.
+        // The requesting coordinator may have died or frozen in the meantime. Another one then retries.
         let asked = self.nodes[by].agent.is_some() && !self.nodes[by].frozen && by != target;
         if !asked {
             if self.nodes[by].agent.is_some() {

@@ -1,4 +1,4 @@
-//! An expired lease that freezes the server, and can resume.
+//! Simulates suspension: when the lease expires, the guard freezes the server, which can later resume.
 
 use crate::clock::MS;
 use crate::event::Event;
@@ -75,7 +75,7 @@ impl World {
         self.after(MS, Event::Guard { node });
     }
 
-    /// The server was thawed or killed.
+    /// Delivers the events that were held back while the server was frozen. Called after a thaw or a kill.
     pub fn continue_server(&mut self, node: usize) {
         let Some(held) = self.nodes[node].halted.take() else {
             return;

@@ -1,8 +1,8 @@
-//! How often what a run is about has really come about: a fault that never strikes proves nothing.
+//! Counts how often each situation of interest occurred. A fault that never takes effect proves nothing.
 
 use std::collections::BTreeMap;
 
-/// Counted by name.
+/// The counts of one run, by situation.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Tally(BTreeMap<&'static str, u64>);
 
@@ -16,7 +16,7 @@ impl Tally {
     }
 }
 
-/// The same of many runs.
+/// The totals of many runs: for each situation, the occurrences and the runs in which it occurred.
 #[derive(Debug, Default)]
 pub struct Total(BTreeMap<&'static str, (u64, u64)>);
 

@@ -1,13 +1,15 @@
-//! Servers that do not end when they are killed: the kill does not get through to all of their processes, or these sleep in
-//! the kernel. At the end of the lease they fall silent at the latest, for that is what the terms allow for; but as long as one
-//! is left there is no receipt, and no other server starts on the same data.
+//! Simulates servers that survive a kill, because the signal does not reach all of their processes or these are in
+//! uninterruptible sleep.
+//!
+//! Such a server stops responding no later than the lease's expiration, as the timing constraint assumes. While any
+//! process remains, no receipt is issued and no other server starts on the same data.
 
 use crate::clock::MS;
 use crate::postgres::{Run, Step};
 use crate::world::World;
 
 impl World {
-    /// Has the server's processes killed. Whether none of them is left.
+    /// Kills the server's processes. Returns whether all of them have exited.
     pub fn end_server(&mut self, node: usize) -> bool {
         let server = &self.nodes[node].server;
         let stays = server.writable() || server.run == Run::Ending;
@@ -28,7 +30,7 @@ impl World {
         false
     }
 
-    /// Until when this node may go by its lease, by the last word of its agent or its guard.
+    /// Returns the latest lease deadline known to this node's agent or guard.
     fn lease_ends(&self, node: usize) -> agent_core::time::ClockReading {
         let reading = self.reading(node);
         let it = &self.nodes[node];

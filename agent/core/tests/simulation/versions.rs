@@ -1,5 +1,5 @@
-//! Agents of two versions side by side: some begin with the one before, which knows no data directories, no feature level
-//! and no commands of a level. They are upgraded one by one, and at times one of them goes back.
+//! Simulates clusters with two agent versions. Some agents start on the previous version, which supports no data IDs,
+//! feature levels or level-dependent commands. They are upgraded one by one, and sometimes downgraded again.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -9,11 +9,11 @@ use agent_core::cluster::Release;
 use agent_core::pg::TimelineId;
 use agent_core::view::PgObservation;
 
-/// For how long a report counts.
+/// How long a report stays valid.
 const TOLD_FOR: Time = 3_000 * MS;
 
 impl World {
-    /// Draws when each agent is upgraded.
+    /// Schedules each agent's upgrade.
     pub fn plan_upgrades(&mut self) {
         let old: Vec<usize> = (0..self.nodes.len())
             .filter(|node| self.nodes[*node].old)
@@ -37,7 +37,8 @@ impl World {
     }
 
     pub fn upgrade(&mut self, node: usize) {
-        // The others go by what an agent has told in the last moment: whoever takes one back waits for that before he upgrades the next.
+        // Other agents rely on a node's recent reports, so after a downgrade the operator waits for them to expire
+        // before the next upgrade.
         if self
             .nodes
             .iter()
@@ -53,7 +54,7 @@ impl World {
         }
     }
 
-    /// Nobody goes back once every agent has been upgraded: from then on the level may rise.
+    /// Downgrades an agent, unless all agents have been upgraded: from then on the feature level may rise.
     pub fn goes_back(&mut self, node: usize) {
         let others_left = (0..self.nodes.len()).any(|other| other != node && self.nodes[other].old);
         if others_left && !self.nodes[node].old && !self.healed {
@@ -66,7 +67,7 @@ impl World {
         }
     }
 
-    /// An agent must be able to read what it applies.
+    /// Checks that the agent's version can read every entry that it applies.
     pub fn check_readable(&mut self, node: usize, to: usize) {
         if !self.nodes[node].old {
             return;
@@ -80,7 +81,7 @@ impl World {
         }
     }
 
-    /// What the version before tells of a server.
+    /// Removes the fields that the previous version does not observe, if the node runs that version.
     pub fn as_told(&self, node: usize, mut seen: PgObservation) -> PgObservation {
         if self.nodes[node].old {
             seen.data = None;
@@ -90,7 +91,7 @@ impl World {
         seen
     }
 
-    /// What a node that has pledged tells besides its position.
+    /// Completes a node's release with the fields that its agent version reports.
     pub fn pledged_as(&self, node: usize, release: Release) -> Release {
         let strayed = self.nodes[node].agent.as_ref().map(|agent| agent.strayed_on);
         let on_disk = self.nodes[node].server.data.map(|data| data.newest);

@@ -1,9 +1,11 @@
-//! Histories: a timeline is a branch that leaves its parent at a point. Two branches carry one number if a server was promoted
-//! by hand, or if a mutant let them; servers compare numbers, the checks compare branches.
+//! Models WAL as a tree. Each timeline is a branch that forks from its parent.
+//!
+//! Two branches can share a timeline number after a manual promotion, or under a mutant. Servers compare numbers,
+//! whereas the invariant checks compare branches.
 
 use agent_core::pg::{Lsn, Position, TimelineHistory, TimelineId, TimelineSwitch};
 
-/// A point of a branch.
+/// A position on a branch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Place {
     pub branch: usize,
@@ -32,19 +34,19 @@ impl Wal {
         self.branches.len() - 1
     }
 
-    /// Somebody promotes a server who was not granted to.
+    /// Starts a branch for a promotion without a grant.
     pub fn begin_by_hand(&mut self, timeline: u32, parent: Place) -> usize {
         let branch = self.begin(timeline, Some(parent));
         self.branches[branch].by_hand = true;
         branch
     }
 
-    /// The cluster has taken a branch over that was begun by hand.
+    /// Marks a branch from a manual promotion as granted.
     pub fn adopt(&mut self, branch: usize) {
         self.branches[branch].by_hand = false;
     }
 
-    /// Whether somebody wrote some of it without a grant.
+    /// Returns whether any WAL up to `place` was written without a grant.
     pub fn is_foreign(&self, place: Place) -> bool {
         let mut at = Some(place);
         while let Some(place) = at {
@@ -56,7 +58,7 @@ impl Wal {
         false
     }
 
-    /// How much WAL before `part` is not before `whole`, bytes.
+    /// Returns how many bytes of the WAL up to `part` are missing from the WAL up to `whole`.
     pub fn missing(&self, whole: Place, part: Place) -> u64 {
         let mut at = Some(part);
         while let Some(place) = at {
@@ -68,7 +70,7 @@ impl Wal {
         part.lsn
     }
 
-    /// Up to where whoever stands at `whole` has `branch`.
+    /// Returns how far the WAL up to `whole` extends on `branch`.
     fn end_of(&self, whole: Place, branch: usize) -> Option<u64> {
         let mut at = whole;
         while at.branch != branch {
@@ -81,7 +83,7 @@ impl Wal {
         Some(at.lsn)
     }
 
-    /// Where `branch` leaves its parent.
+    /// Returns the LSN at which `branch` forks from its parent.
     pub fn start(&self, branch: usize) -> u64 {
         self.branches[branch].parent.map_or(0, |parent| parent.lsn)
     }
@@ -97,12 +99,12 @@ impl Wal {
         }
     }
 
-    /// Whether whoever stands at `whole` has everything up to `part`.
+    /// Returns whether the WAL up to `whole` includes all WAL up to `part`.
     pub fn contains(&self, whole: Place, part: Place) -> bool {
         self.end_of(whole, part.branch).is_some_and(|end| part.lsn <= end)
     }
 
-    /// What the branch's history file says.
+    /// Returns the contents of the branch's timeline history file.
     pub fn history(&self, branch: usize) -> TimelineHistory {
         let mut switches = Vec::new();
         let mut at = self.branches[branch].parent;
@@ -120,7 +122,8 @@ impl Wal {
         }
     }
 
-    /// Whether a server at `upstream` lets one at `standby` stream, by the numbers that it goes by.
+    /// Returns whether a server at `upstream` would stream to one at `standby`. Like PostgreSQL, this compares only
+    /// timeline numbers.
     pub fn would_stream(&self, upstream: Place, standby: Place) -> bool {
         let number = self.timeline(standby.branch);
         let mut at = Some(upstream);

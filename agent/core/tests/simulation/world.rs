@@ -1,4 +1,4 @@
-//! The world of one run: nodes, their agents and servers, and the queue of what happens next.
+//! The state of one simulation run: the nodes with their agents and servers, and the event queue.
 
 use crate::checks::Checks;
 use crate::clock::{Clock, MS, Time};
@@ -38,22 +38,22 @@ pub struct World {
     pub connections: u64,
     pub tickets: u64,
     pub requests: u64,
-    /// How many data directories were made.
+    /// The number of data directories created so far.
     pub directories: u32,
     /// Copies of data directories, oldest first.
     pub copies: Vec<Data>,
-    /// Data directories that were emptied, and whose they were.
+    /// Data directories that were lost, each with its node.
     pub lost: Vec<(usize, Data)>,
-    /// The holder of the next epoch dies; and whether the others lose their disks with it.
+    /// If set, the next lease holder crashes. The value is whether the other nodes also lose their disks.
     pub doomed: Option<bool>,
-    /// Since when an operator's word has been waited for.
+    /// Since when the cluster has needed an operator to accept data loss.
     pub helpless_since: Option<Time>,
     pub effects: Effects,
     pub scenario: Option<Scenario>,
     pub tally: Tally,
     pub healed: bool,
     pub exam: Exam,
-    /// By when the cluster must be whole.
+    /// The deadline by which the cluster must converge.
     pub last: Time,
     pub done: bool,
     pub events: u64,
@@ -61,7 +61,7 @@ pub struct World {
     pub verbose: bool,
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
     pub violation: Option<String>,
@@ -73,10 +73,11 @@ pub struct Outcome {
     pub tally: Tally,
 }
 
-/// How often a node tells everybody how it is.
+/// The interval between a node's reports.
 pub const REPORT: Time = 250 * MS;
 
-/// After the last fault the cluster must be whole again within this time: a new copy is made only after a minute.
+/// The time allowed for convergence after the last fault. It is long because a node is reinitialized only after a
+/// minute.
 pub const WHOLE_WITHIN: Time = 150_000 * MS;
 
 impl World {
@@ -163,7 +164,7 @@ impl World {
         self.after(self.plan.commit_every, Event::Client);
     }
 
-    /// Runs to the end: until the cluster is whole after the last fault, or something is violated.
+    /// Runs until the cluster has converged after the last fault, or an invariant is violated.
     pub fn run(mut self) -> Outcome {
         self.boot();
         let first = self.plan.quiet + self.rng.below(2_000) * MS;
@@ -246,14 +247,14 @@ impl World {
         self.after(delay, Event::Server { node, life, step });
     }
 
-    /// A message: over a connection to another node, or within one.
+    /// Sends a message, either over the network or to the same node.
     pub fn send(&mut self, from: usize, to: usize, msg: Msg) {
         if from == to {
             self.after(20, Event::Deliver { from, to, msg });
             return;
         }
         let mut delay = self.net.delay(&mut self.rng);
-        // A request needs a connection, a datagram only the way there.
+        // A request needs a connection in both directions, a datagram only in one.
         let (open, loss) = if matches!(msg, Msg::Renew { .. } | Msg::Renewed { .. }) {
             let how = self.net.datagrams(from, to);
             if let Datagrams::Delay(by) = how {
@@ -419,10 +420,10 @@ impl World {
         self.nodes[node]
             .agent
             .as_mut()
-            .expect("asked only where the agent lives")
+            .expect("the agent is running")
     }
 
-    /// The replicated state as `node` knows it.
+    /// Returns the replicated state that `node` has applied.
     pub fn state(&self, node: usize) -> Arc<ClusterState> {
         let applied = self.nodes[node].agent.as_ref().map_or(0, |agent| agent.applied);
         self.raft.states[applied].clone()
@@ -437,7 +438,7 @@ impl World {
         self.nodes[node].clock.read(self.now)
     }
 
-    /// How long something takes that is mostly quick; on quick machines, always.
+    /// Draws the duration of an operation that is usually short, and always short on quick machines.
     pub fn takes(&mut self, low: Time, high: Time) -> Time {
         let high = if self.plan.quick {
             low + (high - low) / 20
@@ -447,7 +448,7 @@ impl World {
         self.rng.mostly_short(low, high)
     }
 
-    /// Has a node look at its situation in a moment.
+    /// Schedules an iteration of the node loop and of the coordinator.
     pub fn look_soon(&mut self, node: usize) {
         let delay = self.rng.between(100, 3_000);
         if let Some(agent) = &mut self.nodes[node].agent

@@ -1,4 +1,4 @@
-//! A cluster that begins with a server that runs already.
+//! Tests bootstrapping from a server that is already running.
 
 use crate::fixtures::*;
 use agent_core::cluster::{Cause, ClusterState, Command, SyncMode};
@@ -53,7 +53,7 @@ fn its_epoch_is_granted_on_the_timeline_that_it_writes() {
     state.apply(grant).expect("the gate is open");
     assert_eq!((state.holder, state.timeline), (Some(N1), at(5, 0).timeline));
     assert_eq!(state.history[0].cause, Cause::Adoption);
-    // Once it has its lease it is kept like any primary.
+    // With a lease, the adopted server is managed like any other primary.
     let mut view = node_view(N1, &state, primary(at(5, 300), 100, 1, &[]));
     view.memory.keeps_running = true;
     assert!(matches!(

@@ -1,4 +1,4 @@
-//! A server that lives and does not work.
+//! Tests decisions about servers that are running but unhealthy.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, configured, coordinator_view, down, node_view, observed, primary, report, round,
@@ -40,7 +40,8 @@ fn peer(node: NodeId, free: u64) -> NodeReport {
     report(node, pg)
 }
 
-/// n1 serves in good order, n2 and n3 follow with all the room in the world; then `vitals` are seen of n1.
+/// Returns the view of n1, a serving primary with the probe results `vitals`. n2 and n3 follow it and have plenty of
+/// disk space.
 fn serves(state: &ClusterState, vitals: Vitals) -> NodeView<'_> {
     let mut view = node_view(N1, state, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)]));
     let conf = Conf {
@@ -71,7 +72,7 @@ fn hung(ms: u64) -> Vitals {
 
 fn stalled(ms: u64) -> Vitals {
     Vitals {
-        // What waits for the disk is silent as well.
+        // A commit that waits for the disk does not return either.
         commit: silent(ms),
         disks: vec![Disk {
             pulse: silent(ms),
@@ -96,21 +97,21 @@ fn assert_fenced(view: &NodeView<'_>, rule: &str) {
         matches!(&decision.actions[..], [NodeAction::Fence { epoch: Epoch(1), .. }]),
         "{decision:?}"
     );
-    // The watchman comes to the same.
+    // The health monitor reaches the same decision.
     assert_eq!(
         give_way(view).map(|decision| decision.rule).as_deref(),
         Some(rule)
     );
 }
 
-/// Nothing is done, and this reason is told with these words.
+/// Asserts that no action is taken, and that reason `id` is reported with all of `words`.
 #[track_caller]
 fn assert_only_named(view: &NodeView<'_>, id: &str, words: &[&str]) {
     let decision: Decision<NodeAction> = decide(view);
     assert!(decision.actions.is_empty(), "{decision:?}");
     assert_eq!(give_way(view), None);
     let reason = decision.reasons.iter().find(|reason| reason.id == id);
-    let reason = reason.unwrap_or_else(|| panic!("{id} is not told: {decision:?}"));
+    let reason = reason.unwrap_or_else(|| panic!("{id} is not reported: {decision:?}"));
     assert!(!reason.open);
     let text = format!("{} | {}", reason.found, reason.next);
     for word in words {
@@ -260,7 +261,7 @@ fn primary_whose_disk_stalls_gives_way_only_to_somebody() {
     assert_fenced(&serves(&state, stalled(3_000)), "disk-stalls");
     let mut alone = serves(&state, stalled(60_000));
     alone.peers.clear();
-    // Not as hung either, although nothing commits: a restart mends no disk.
+    // The server is not treated as hung either, although nothing commits: a restart cannot fix a disk.
     assert_only_named(&alone, "disk-takes-writes", &["Failover is not possible"]);
 }
 
@@ -283,7 +284,7 @@ fn disk_that_stalls_elsewhere_too_is_no_reason_to_move() {
 fn who_could_take_over_has_every_acknowledged_commit_and_may_be_promoted() {
     let mut state = serving(SyncMode::Quorum);
     let mut view = serves(&state, stalled(3_000));
-    // ANY 1 (n2, n3): one of them alone may lack what the other acknowledged.
+    // With `ANY 1 (n2, n3)`, either standby may lack commits that the other acknowledged.
     view.peers.pop();
     assert_only_named(&view, "disk-takes-writes", &["may lack acknowledged commits"]);
     for node in [N2, N3] {
@@ -356,10 +357,10 @@ fn full_wal_volume_moves_the_primary_to_a_node_with_room() {
     filling.archive.get_or_insert_default().ready = 100;
     view.peers[0] = filling.into();
     assert_eq!(started(&view).map(|(to, _)| to), Some(N3));
-    // n2 has as little.
+    // n2 is just as full.
     view.peers[0] = peer(N2, 1 << 20).into();
     assert_eq!(started(&view).map(|(to, _)| to), Some(N3));
-    // Enough not to be full itself is not enough to take over.
+    // A target needs more free space than just enough not to count as full.
     view.peers[1] = peer(N3, 100 << 20).into();
     assert_only_named(&view, "disk-has-room", &["cannot move", "Free disk space"]);
 }
@@ -478,7 +479,8 @@ fn hung_server_that_was_writable_without_the_epoch_is_ended() {
     ));
 }
 
-/// To whom the coordinator grants the next epoch when n1 was ended, all have pledged, and these are their vitals.
+/// Returns the target of the next grant and the size of its synchronous set, given that n1 was fenced, these nodes have
+/// pledged, and these are their probe results.
 fn granted_to(released: &[(NodeId, Release)], vitals: [Vitals; 3]) -> (NodeId, usize) {
     let state = serving(SyncMode::Quorum);
     let mut reports = Vec::new();

@@ -1,4 +1,4 @@
-//! What commands do to the replicated state.
+//! Tests the effect of commands on the replicated state.
 
 use crate::fixtures::{N1, N2, N3, founded, member, nodes, request, rule, serving, told};
 use agent_core::cluster::{
@@ -101,7 +101,7 @@ fn a_walk_that_was_overtaken_is_refused() {
     assert_eq!(state.sync, [rule(1, N1, 1, &[N2])]);
 }
 
-/// Whoever was in the set, has left it and shall be in it again may not have the commits of the time between.
+/// A standby that left the set and is rejoining it may lack the commits made in between.
 #[test]
 fn a_late_word_about_the_same_set_ends_no_later_change() {
     let mut state = serving(SyncMode::Quorum);
@@ -428,7 +428,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         ]
 }
 
-/// Whether the invariants of the replicated state hold from one state to the next.
+/// Returns whether the replicated state's invariants hold across a transition.
 fn holds(before: &ClusterState, after: &ClusterState) -> bool {
     let step = after.epoch == before.epoch || after.epoch == before.epoch.next();
     let timeline = after.timeline >= before.timeline;
@@ -476,7 +476,7 @@ proptest! {
         }
     }
 
-    /// A command that was read from somewhere, with other numbers and names in it than anybody meant.
+    /// Covers commands that still deserialize after their numbers and names were corrupted.
     #[test]
     fn a_mangled_command_that_is_still_one_breaks_nothing(
         commands in proptest::collection::vec(any_command(), 1..6).prop_flat_map(|commands| {
@@ -490,7 +490,7 @@ proptest! {
         let mut state = serving(SyncMode::Quorum);
         for command in commands.iter().filter_map(|text| serde_json::from_str::<Command>(text).ok()) {
             let before = state.clone();
-            // Whatever it says.
+            // Any result is acceptable.
             let _ = state.apply(&command);
             prop_assert!(holds(&before, &state), "{command:?}: {before:?} -> {state:?}");
             let text = serde_json::to_string(&state).expect("plain data");

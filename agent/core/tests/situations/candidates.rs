@@ -1,4 +1,4 @@
-//! The choice among failover candidates.
+//! Tests the choice among failover candidates.
 
 use crate::fixtures::{N1, N2, N3, at, coordinator_view, report, round, rule, serving, standby, told};
 use agent_core::cluster::{Command, Release, SyncMode};
@@ -58,7 +58,7 @@ fn report_of(node: NodeId, facts: Standby) -> NodeReport {
     }
 }
 
-/// The successor of n1, whose commits waited for `k` of the two standbys.
+/// Returns the node that replaces n1, whose commits waited for `k` of the two standbys.
 fn promoted(mode: SyncMode, k: u32, n2: Standby, n3: Standby) -> NodeId {
     let mut state = serving(SyncMode::Quorum);
     state.settings.sync_mode = mode;

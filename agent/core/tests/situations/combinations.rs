@@ -1,4 +1,4 @@
-//! Procedures, tags and pauses in combination.
+//! Tests combinations of procedures, tags and pauses.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, down, node_view, primary, report, request, round, rule, serving,

@@ -1,4 +1,4 @@
-//! What the cluster commits next.
+//! Tests the coordinator's decisions.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, SYSTEM, at, coordinator_view, down, founded, observed, primary, report, request, round,
@@ -48,7 +48,7 @@ fn receipt() -> FenceReceipt {
     }
 }
 
-/// n1 was ended, and these have pledged.
+/// Returns the coordinator's view after n1 was fenced and the nodes in `released` have pledged.
 fn after_the_fence<'a>(
     state: &'a ClusterState,
     released: &[(NodeId, agent_core::cluster::Release)],
@@ -355,7 +355,7 @@ fn nobody_waits_for_a_primary_that_fell_while_it_was_to_restart_in_its_place() {
     let mut view = after_the_fence(&state, &[(N2, told(2, 300)), (N3, told(2, 300))]);
     let change = granted(assert_rule(&view, "grant-epoch"));
     assert_ne!(change.to, N1);
-    // It has shut down as it was told to, and is about to be back.
+    // The primary shut down cleanly as requested, and is about to return.
     let stopped = view.memory.receipt.as_mut().expect("a receipt");
     stopped.clean_end = Some(at(2, 300));
     assert_rule(&view, "wait-for-the-target");

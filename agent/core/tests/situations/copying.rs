@@ -1,4 +1,4 @@
-//! Where a node without data gets its copy from.
+//! Tests the choice of a copy source for a node without data.
 
 use crate::fixtures::{N1, N2, N3, NOW, at, node_view, observed, primary, report, serving, standby};
 use agent_core::cluster::{ClusterState, SyncMode};
@@ -19,7 +19,7 @@ fn backup() -> BackupSight {
     }
 }
 
-/// n3 streams from n1 under the name of epoch 1.
+/// Returns the report of n3, which streams from n1 with the application name of `epoch`.
 fn following(epoch: u64) -> NodeReport {
     let mut pg = standby(at(2, 300), true);
     if let Server::Standby(view) = &mut pg.server {
@@ -34,7 +34,7 @@ fn following(epoch: u64) -> NodeReport {
     report(N3, pg)
 }
 
-/// n2 has no data, n1 serves and has written up to `end`, and n3 streams.
+/// Returns the view of n2, which has no data. n1 is the primary and has written up to `end`, and n3 streams from it.
 fn empty(state: &ClusterState, end: u64) -> NodeView<'_> {
     let mut view = node_view(N2, state, observed(Server::NoData, ControlState::ShutDown, 1));
     view.holder = Some(report(N1, primary(at(2, end), 100, 1, &[(N3, end)])).into());
@@ -157,7 +157,7 @@ fn a_copy_that_failed_is_not_repeated_at_once() {
     assert_eq!(source(&view), "copy-failed");
     view.now = NOW.plus(Duration::from_secs(2));
     assert_ne!(source(&view), "copy-failed");
-    // Each attempt costs its source something, and the cause may need a person.
+    // Each attempt loads the source, and the cause may need an operator.
     view.memory.jobs_failed = 4;
     assert_eq!(source(&view), "copy-failed");
     view.now = NOW.plus(Duration::from_secs(16));

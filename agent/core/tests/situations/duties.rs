@@ -1,4 +1,4 @@
-//! Scheduled work: when it is due, who does it, and that nothing is done twice.
+//! Tests scheduled jobs: when they are due, which node runs them, and that none runs twice.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, coordinator_view, primary, report, request, serving, standby, well,
@@ -13,7 +13,7 @@ use agent_core::time::{MonoTime, WallTime};
 use agent_core::view::{ArchiveReport, NodeReport};
 
 const HOUR: u64 = 3_600_000;
-/// 02:00 on some day.
+/// 02:00 on an arbitrary day.
 const DUE: WallTime = WallTime(20_000 * 24 * HOUR + 2 * HOUR);
 const MINUTE: u64 = 60_000;
 
@@ -21,7 +21,7 @@ fn after(ms: u64) -> WallTime {
     WallTime(DUE.0 + ms)
 }
 
-/// A backup is due at two each night, since long.
+/// Returns a cluster whose backup has been scheduled for 02:00 daily since two days before `DUE`.
 fn scheduled(change: impl FnOnce(&mut Settings)) -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
     let mut settings = Settings {
@@ -102,7 +102,7 @@ fn a_standby_claims_what_is_due_and_nobody_before() {
     let state = scheduled(|_| ());
     assert_eq!(changes(&seen(&state, reports(), after(0)))[..].len(), 1);
     let before = WallTime(DUE.0 - 1);
-    // What was due the day before is beyond its window.
+    // The previous day's run has missed its window.
     assert!(matches!(
         changes(&seen(&state, reports(), before))[..],
         [DutyChange::Skip { .. }]
@@ -191,7 +191,7 @@ fn a_lost_node_loses_its_claim_and_another_takes_it_over() {
     let second = claim(&seen(&state, without(), after(4 * MINUTE)));
     assert_eq!((second.node, second.attempt, second.due), (N3, 2, DUE));
     assert_ne!(second.id, duty.id);
-    // The first one comes back: what it has made is not used.
+    // The first node returns, and its result is discarded.
     apply(&mut state, DutyChange::Claim { duty: second.clone() }).expect("claimed");
     let seal = |duty: &Duty| DutyChange::Seal {
         kind: duty.kind,
@@ -306,7 +306,7 @@ fn nodes_that_are_left_out_are_not_asked() {
     state.maintenance.insert(N2);
     assert_eq!(claim(&seen(&state, reports(), after(MINUTE))).node, N3);
     state.maintenance.clear();
-    // n2 alone keeps the commits that clients wait for.
+    // n2 is the only synchronous standby.
     state.sync = vec![crate::fixtures::rule(1, N1, 1, &[N2])];
     assert_eq!(claim(&seen(&state, reports(), after(MINUTE))).node, N3);
 }
@@ -347,7 +347,7 @@ fn an_agent_that_was_restarted_has_forgotten_its_work() {
     let duty = claim(&seen(&state, reports(), after(MINUTE)));
     let mut at_work = archiving(report(N2, standby(at(2, 900), true)));
     assert!(!is_heard_of(&duty, None));
-    assert!(!is_heard_of(&duty, Some(&at_work)), "it does not speak of it");
+    assert!(!is_heard_of(&duty, Some(&at_work)), "the report does not list the job");
     at_work.archive = Some(ArchiveReport {
         duties: vec![duty.id.clone()],
         ..ArchiveReport::default()
@@ -452,7 +452,7 @@ fn what_was_ordered_is_done_without_a_schedule_and_until_it_comes_off() {
         apply(&mut state, ended(&duty, DutyOutcome::Failed, wall)).expect("ended");
         wall = WallTime(wall.0 + 30 * MINUTE);
     }
-    // Days later as well, and though a later time has been seen to.
+    // The request is still served days later, even though a later scheduled run was handled.
     wall = WallTime(wall.0 + 72 * HOUR);
     state
         .duties

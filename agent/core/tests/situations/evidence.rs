@@ -1,4 +1,4 @@
-//! Evidence names what it was seen on: data directories, timelines that were granted, and grants that were proved.
+//! Tests what counts as evidence for the promotion gate: data directory IDs, granted timelines and earlier grants.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, coordinator_view, down, node_view, nodes, report, round, rule, serving, standby,
@@ -19,7 +19,7 @@ const LEVEL: Command = Command::RaiseLevel {
     auto_standbys: false,
 };
 
-/// The mark of each node's first data directory.
+/// Returns the ID of the node's original data directory.
 fn first(node: NodeId) -> Option<DataId> {
     Some(DataId(u32::try_from(node.0).expect("a small number")))
 }
@@ -32,7 +32,7 @@ fn naming(rule: SyncRule) -> SyncRule {
     rule.naming(first)
 }
 
-/// n1 holds epoch 1; n2 or n3 acknowledges; rules name data.
+/// Returns a cluster in which n1 holds epoch 1, commits wait for n2 or n3, and rules list data IDs.
 fn naming_data(mode: SyncMode) -> ClusterState {
     let mut state = serving(mode);
     state.apply(&LEVEL).expect("a higher level");
@@ -136,7 +136,7 @@ fn who_was_granted_an_epoch_with_everything_has_it_although_nobody_else_is_left(
     // n2 was never promoted. n1 and n3 have lost their disks.
     let alone = [(N2, with(first(N2), told(2, 300))), (N3, Release::at(None))];
     assert_eq!(shut(&state, &grant(&state, N2, &alone)), [""; 0]);
-    // Another that has come as far has as much, and one that has not may lack some of it.
+    // Any node that has reached the grant's position has those commits. A node behind it may not.
     let never = (
         N2,
         with(
@@ -239,7 +239,7 @@ fn a_holder_whose_data_were_replaced_is_not_promoted_in_its_epoch() {
     ];
     let change = grant(&state, N2, &both);
     commit(&mut state, change);
-    // An older copy may stand just where the epoch was granted: what was written since then is gone all the same.
+    // An older copy may be exactly at the grant's position, yet lack everything written since.
     let decided = |data, strayed: Option<&str>| {
         let mut pg = standby(at(2, 300), false);
         pg.data = data;
@@ -259,7 +259,7 @@ fn a_holder_whose_data_were_replaced_is_not_promoted_in_its_epoch() {
 #[test]
 fn a_later_grant_does_not_cover_a_timeline_that_was_begun_by_hand() {
     let mut state = naming_data(SyncMode::Quorum);
-    // N1 says nothing of the server that somebody promotes there: PostgreSQL gives it the number after 2.
+    // n1 does not report that its server was promoted manually, for which PostgreSQL picks timeline 3.
     let released = [
         (N1, Release::at(None)),
         (N2, with(first(N2), told(2, 300))),
@@ -301,13 +301,13 @@ fn an_asynchronous_failover_needs_word_of_the_primarys_end_from_shortly_before_i
     assert_eq!(
         decided(&state, word(400, 3_000)),
         "wait-for-the-gate",
-        "it was cut off from the coordinator, and wrote on"
+        "the primary kept writing after it lost contact with the coordinator"
     );
     state.promotion = None;
     assert_eq!(
         decided(&state, Word::default()),
         "wait-for-the-gate",
-        "that its gate was not seen open does not say that nothing was written"
+        "a missing promotion record does not prove that nothing was written"
     );
 }
 
@@ -342,7 +342,7 @@ fn the_feature_level_rises_only_when_all_agents_understood_it_at_one_moment() {
     let ago = |ms| MonoTime(NOW.0 - ms);
     view.memory.understands = [(N1, ago(9_000)), (N2, ago(9_000)), (N3, ago(500))].into();
     assert_eq!(cluster::decide(&view).rule, "raise-feature-level");
-    // n2 was last heard of before n3 was upgraded: it may have gone back.
+    // n2's last report predates n3's upgrade, so n2 may have been downgraded since.
     view.reports.reports.get_mut(&N2).expect("it has reported").0 = ago(1_000);
     assert_ne!(cluster::decide(&view).rule, "raise-feature-level");
 }
@@ -360,7 +360,7 @@ fn an_accepted_loss_is_not_extended_by_the_next_failover() {
         ..grant(&state, N2, &released)
     };
     commit(&mut state, ordered);
-    // n2 is gone before n3 has followed it. What n3 lacks was not given up.
+    // n2 fails before n3 has followed it. The loss of what n3 lacks was never accepted.
     let left = |lsn| [(N1, Release::at(None)), (N3, with(first(N3), told(2, lsn)))];
     assert_eq!(
         shut(&state, &grant(&state, N3, &left(100))),
@@ -382,7 +382,7 @@ fn an_accepted_loss_that_never_came_about_is_no_proof() {
         ..grant(&state, N2, &behind)
     };
     commit(&mut state, ordered);
-    // n2 is gone before its promotion, and n1 goes on with all that it had.
+    // n2 fails before its promotion, and n1 continues with all of its data.
     let back = [
         (N1, with(first(N1), told(2, 300))),
         (N3, with(first(N3), told(2, 100))),

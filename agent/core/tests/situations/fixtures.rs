@@ -1,4 +1,4 @@
-//! A cluster of three data nodes, and what may be seen of it.
+//! Fixtures: a cluster of three data nodes, and observations of it.
 
 use agent_core::cluster::{
     Cause, ClusterState, Command, EpochChange, Member, MemberKind, Release, Secrets, Settings, SyncMode,
@@ -21,7 +21,7 @@ pub const N1: NodeId = NodeId(1);
 pub const N2: NodeId = NodeId(2);
 pub const N3: NodeId = NodeId(3);
 pub const SYSTEM: SystemId = SystemId(42);
-/// The time of every look.
+/// The time of every observation.
 pub const NOW: MonoTime = MonoTime(100_000);
 
 pub fn nodes(ids: &[NodeId]) -> BTreeSet<NodeId> {
@@ -51,7 +51,7 @@ pub fn request(id: &str) -> RequestId {
     RequestId(id.to_owned())
 }
 
-/// Founded, with three voters, and nothing else.
+/// Returns a bootstrapped cluster with three voters and no epoch.
 pub fn founded(mode: SyncMode) -> ClusterState {
     let mut state = ClusterState::default();
     let members = [(N1, "n1"), (N2, "n2"), (N3, "n3")];
@@ -87,7 +87,7 @@ pub fn rule(epoch: u64, primary: NodeId, k: u32, members: &[NodeId]) -> SyncRule
     }
 }
 
-/// n1 holds epoch 1 on timeline 2 and serves; commits wait for any one of n2 and n3.
+/// Returns a cluster in which n1 is the primary of epoch 1 on timeline 2, and commits wait for either n2 or n3.
 pub fn serving(mode: SyncMode) -> ClusterState {
     let mut state = founded(mode);
     let choose = Command::ChooseCreator {
@@ -118,7 +118,7 @@ pub fn serving(mode: SyncMode) -> ClusterState {
         at: WallTime(0),
     };
     for command in [choose, adopt, grant, open] {
-        state.apply(&command).expect("the way to the first epoch");
+        state.apply(&command).expect("the first epoch is granted");
     }
     state
 }
@@ -181,7 +181,8 @@ pub fn standby(position: Position, streaming: bool) -> PgObservation {
     )
 }
 
-/// A primary whose timeline left timeline `timeline - 1` at `fork`, with `standbys` streaming under names of `epoch`.
+/// Returns a primary whose timeline forked from the previous one at `fork`. `standbys` stream with the application
+/// names of `epoch`.
 pub fn primary(position: Position, fork: u64, epoch: u64, standbys: &[(NodeId, u64)]) -> PgObservation {
     let parent = position.timeline.0 - 1;
     let view = PrimaryView {
@@ -217,7 +218,7 @@ pub fn down() -> PgObservation {
     observed(Server::Down, ControlState::InProduction, 2)
 }
 
-/// The server's include file, and that it is in force.
+/// Sets the server's include file and marks it as loaded.
 pub fn configured(view: &mut NodeView<'_>, conf: Conf) {
     if let Server::Primary(primary) = &mut view.pg.server {
         primary
@@ -227,7 +228,7 @@ pub fn configured(view: &mut NodeView<'_>, conf: Conf) {
     view.conf = Some(conf);
 }
 
-/// What node `me` sees; it holds a valid lease exactly if it holds the newest epoch.
+/// Returns the view of node `me`. It has a valid lease if and only if it holds the latest epoch.
 pub fn node_view(me: NodeId, state: &ClusterState, mut pg: PgObservation) -> NodeView<'_> {
     let was_primary = state.history.iter().any(|record| record.holder == me);
     if let Some(control) = pg
@@ -295,7 +296,7 @@ pub fn report(node: NodeId, pg: PgObservation) -> NodeReport {
     }
 }
 
-/// The holder's report while all is well.
+/// Returns the report of a healthy lease holder.
 pub fn well(node: NodeId, epoch: u64, pg: PgObservation) -> NodeReport {
     NodeReport {
         holder: Some(HolderReport {
@@ -308,7 +309,7 @@ pub fn well(node: NodeId, epoch: u64, pg: PgObservation) -> NodeReport {
     }
 }
 
-/// What the coordinator on `me` sees; it has known the epoch for a long time.
+/// Returns the view of the coordinator on `me`, long after the epoch began.
 pub fn coordinator_view<'a>(
     me: NodeId,
     state: &'a ClusterState,
@@ -332,7 +333,7 @@ pub fn coordinator_view<'a>(
     }
 }
 
-/// A round whose answers are `released`, begun a while ago, with nobody left to answer.
+/// Returns a release round that started a second ago and has received `released`, with no reply pending.
 pub fn round(epoch: u64, released: &[(NodeId, Release)]) -> Round {
     Round {
         epoch: Epoch(epoch),

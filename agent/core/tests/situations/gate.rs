@@ -1,4 +1,4 @@
-//! The promotion gate.
+//! Tests the promotion gate.
 
 use crate::fixtures::{N1, N2, N3, at, nodes, rule, serving, told};
 use agent_core::cluster::{Cause, ClusterState, Command, EpochChange, Pause, Release, SyncMode, gate};
@@ -26,7 +26,7 @@ pub fn change(to: NodeId, released: &[(NodeId, Release)]) -> EpochChange {
     }
 }
 
-/// The ids of the gates that are shut.
+/// Returns the IDs of the blocked checks.
 fn shut(state: &ClusterState, change: &EpochChange) -> Vec<String> {
     gate::check(state, change)
         .into_iter()
@@ -155,7 +155,7 @@ fn the_holder_of_a_later_epoch_stands_for_the_commits_of_the_earlier() {
     assert_eq!(shut(&state, &change), NONE);
 }
 
-/// Epoch 2 was granted to the old primary again, with no standby, and it never got a lease.
+/// Returns a state in which epoch 2 was granted to the old primary again, without standbys, and never got a lease.
 fn granted_in_vain() -> (ClusterState, EpochChange) {
     let mut state = serving(SyncMode::Quorum);
     let reserved = state.timeline;

@@ -1,4 +1,4 @@
-//! Writes move between sites only on evidence from the other site's servers.
+//! Tests that writes move between sites only on evidence from the other site's servers.
 
 use crate::fixtures::{SYSTEM, at};
 use agent_core::handover::{

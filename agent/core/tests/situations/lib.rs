@@ -1,5 +1,5 @@
-//! Tables of situations: what a node's server does next, what the cluster commits next, what the gate says, and what a
-//! command does to the replicated state.
+//! Table-driven tests of the core: node decisions, coordinator decisions, the promotion gate, and the effect of
+//! commands on the replicated state.
 #![cfg(test)]
 
 mod adoption;

@@ -1,4 +1,4 @@
-//! What other nodes say may be anything: an agent of another version, a broken one, or somebody who is no agent.
+//! Tests decisions against corrupted reports, which could come from another version, a broken agent or another program.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, node_view, primary, report, round, serving, standby, told, well,
@@ -9,7 +9,7 @@ use agent_core::decide::cluster::ClusterAction;
 use agent_core::view::NodeReport;
 use proptest::prelude::*;
 
-/// The reports of a healthy cluster, each of them mangled, as far as they can still be read.
+/// Generates corrupted reports of a healthy cluster, keeping those that still deserialize.
 fn mangled() -> impl Strategy<Value = Vec<NodeReport>> {
     let texts: Vec<_> = [
         well(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
@@ -28,7 +28,7 @@ fn mangled() -> impl Strategy<Value = Vec<NodeReport>> {
 }
 
 proptest! {
-    /// Reports alone never grant anything: that takes releases, which nodes are asked for one by one.
+    /// A grant also requires releases, which are requested from each node separately.
     #[test]
     fn no_report_moves_the_coordinator_to_a_grant_by_itself(reports in mangled(), me in 0..2_usize) {
         let state = serving(SyncMode::Quorum);

@@ -1,4 +1,4 @@
-//! What a node's server does next.
+//! Tests a node's decisions about its server.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, configured, down, founded, node_view, observed, primary, report, request, rule,
@@ -11,7 +11,7 @@ use agent_core::pg::{ControlState, Lsn, SystemId, TimelineId};
 use agent_core::time::{MonoTime, WallTime};
 use agent_core::view::Server;
 
-/// The rule that fires, and a word for each action.
+/// Returns the rule that fires and the variant name of each action.
 fn rule_and_actions(view: &NodeView<'_>) -> (String, Vec<String>) {
     let decision = decide(view);
     let words = decision
@@ -153,7 +153,7 @@ fn primary_cut_off_from_the_majority_is_ended_when_nobody_confirms_it() {
     assert_decides(&view, "adopting", &[]);
     view.memory.adopting_since = Some(MonoTime(NOW.0 - 2_000));
     assert_decides(&view, "adoption-failed", &["Fence"]);
-    // The guard ends the server at the earlier agent's deadline.
+    // The guard kills the server at the previous agent's deadline.
     view.lease.inherited = true;
     assert_decides(&view, "adopting", &[]);
     view.memory.adopting_since = Some(MonoTime(NOW.0 - 10_000));
@@ -188,13 +188,13 @@ fn what_was_written_on_a_timeline_with_the_number_of_a_granted_one_is_copied_ane
     (next.epoch, next.timeline) = (Epoch(2), TimelineId(3));
     state.history.push_back(next);
     let mut view = node_view(N2, &state, down());
-    // Somebody took standby.signal away and started it: it went on writing on the cluster's own timeline.
+    // An operator removed `standby.signal` and started the server, which then wrote on the cluster's own timeline.
     let control = view.pg.control.as_mut().expect("it has data");
     (control.state, control.timeline) = (ControlState::InProduction, state.timeline);
     view.pg.strayed = Some("it was writable".to_owned());
     view.holder = Some(report(N1, primary(at(2, 400), 150, 1, &[])).into());
     assert_decides(&view, "set-data-aside", &["SetDataAside"]);
-    // Two promotions by hand: the first took the number that was granted next.
+    // After two manual promotions, the first of which took the number that was granted next.
     view.memory.lineage = Some(Epoch(1));
     view.pg.control.as_mut().expect("it has data").timeline = TimelineId(4);
     assert_decides(&view, "set-data-aside", &["SetDataAside"]);
@@ -205,7 +205,7 @@ fn a_grant_that_an_agent_may_not_know_of_yet_is_waited_for_before_data_count_as_
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N2, &state, down());
     view.pg.control.as_mut().expect("it has data").state = ControlState::InProduction;
-    // It has pledged to epoch 2, was granted it, and has started again with the state of epoch 1.
+    // The node pledged to epoch 2, was granted it, and restarted with the state of epoch 1.
     view.pledge = Epoch(2);
     assert_decides(&view, "wait-for-the-newest-epoch", &[]);
     view.pg = primary(at(3, 300), 250, 2, &[]);
@@ -305,7 +305,7 @@ fn a_paused_cluster_does_not_start_servers() {
     assert_decides(&node_view(N2, &state, down()), "paused", &[]);
 }
 
-/// n1 serves with its rule in force and its gate open, and sees these standbys.
+/// Returns the view of n1, which accepts writes under its current rule and has these standbys.
 fn steady<'a>(
     state: &'a agent_core::cluster::ClusterState,
     names: &str,
@@ -494,7 +494,7 @@ fn a_holder_whose_server_does_not_start_makes_room_for_another() {
 fn rewound_data_get_what_they_lack_from_whoever_took_over_from_their_source() {
     let mut state = serving(SyncMode::Quorum);
     state.timeline = agent_core::pg::TimelineId(3);
-    // It needs WAL of timeline 2 up to 200.
+    // The data needs WAL of timeline 2 up to LSN 200.
     let lacking = |server| {
         let mut pg = observed(server, ControlState::InArchiveRecovery, 2);
         pg.control.as_mut().expect("has data").min_recovery = agent_core::pg::Lsn(200);
@@ -507,18 +507,19 @@ fn rewound_data_get_what_they_lack_from_whoever_took_over_from_their_source() {
     let left_at = |lsn| Some(report(N1, primary(at(3, 300), lsn, 1, &[])));
     view.holder = left_at(250).map(Into::into);
     assert_decides(&view, "start-to-complete", &["Start"]);
-    // It was started for nobody, or for a primary that is gone, and admits nobody who could tell it otherwise.
+    // The server was started without an upstream or for a lost primary. It accepts no connections yet, so it must be
+    // restarted to change that.
     view.pg = lacking(Server::Starting);
     assert_decides(&view, "stop-to-complete", &["Stop"]);
 
-    // What it lacks was lost with its source. A rewind would not find what was copied of it.
+    // The missing WAL was lost with the rewind source. A second rewind would not detect the pages already copied.
     view.holder = left_at(150).map(Into::into);
     view.memory.diverged = Some(Epoch(1));
     assert_decides(&view, "stop-to-complete", &["Stop"]);
     view.pg = lacking(Server::Down);
     assert_decides(&view, "set-data-aside", &["SetDataAside"]);
 
-    // A pledge to the next epoch is kept here, too.
+    // A pledge to the next epoch also applies here.
     view.holder = left_at(250).map(Into::into);
     view.memory.diverged = None;
     view.pledge = Epoch(2);

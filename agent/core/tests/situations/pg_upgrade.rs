@@ -1,4 +1,5 @@
-//! Another version's cluster is made out of this one's files: never do servers of both take writes, and there is a way back.
+//! Tests upgrades with `pg_upgrade`, which builds the new cluster from the old one's files. Both versions never accept
+//! writes at the same time, and a rollback is possible.
 
 use crate::fixtures::*;
 use agent_core::cluster::{
@@ -77,7 +78,7 @@ fn converting() -> ClusterState {
     state
 }
 
-/// Whether the gate would let another node of this cluster take over.
+/// Returns whether the upgrade allows another node of this cluster to be promoted.
 fn may_be_granted(state: &ClusterState) -> bool {
     let change = crate::gate::change(N2, &[(N1, told(2, 300)), (N2, told(2, 300))]);
     let shut = gate::check(state, &change);
@@ -118,7 +119,7 @@ fn one_side_serves_or_none() {
     assert_eq!(phase(&state), UpgradePhase::Aborting);
     assert!(may_be_granted(&state) && state.clients.refused.is_none());
 
-    // The old primary's files are the new version's by now, whatever it has told of them.
+    // The old primary's files now belong to the new version, whatever position it has reported.
     let back = crate::gate::change(N1, &[(N1, told(2, 300)), (N2, told(2, 300))]);
     assert!(!gate::is_open(&gate::check(&state, &back)));
     let mut view = coordinator_view(N2, &state, Vec::new());
@@ -143,7 +144,7 @@ fn what_is_undone_leaves_the_old_version_serving_and_says_why() {
         pause_ms: None,
     };
     does(&mut state, note).expect("an upgrade is there");
-    reach(&mut state, UpgradePhase::Building).expect("it did not come off");
+    reach(&mut state, UpgradePhase::Building).expect("the upgrade is reverted");
     assert!(may_be_granted(&state));
     let upgrade = state.upgrade.as_ref().expect("an upgrade");
     assert_eq!((upgrade.note.as_deref(), upgrade.order), (Some("no room"), None));

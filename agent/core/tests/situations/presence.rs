@@ -1,4 +1,4 @@
-//! When the primary gives up on a standby whose connection is still open.
+//! Tests when the primary considers a standby absent although its connection is still open.
 
 use crate::fixtures::{N2, N3, NOW, at, primary, report, serving, standby};
 use agent_core::cluster::{SyncMode, SyncSite};

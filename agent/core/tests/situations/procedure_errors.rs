@@ -1,4 +1,4 @@
-//! How the coordinator records the errors of the procedures that it executes.
+//! Tests how the coordinator records the errors of the procedures that it executes.
 
 use crate::fixtures::{N1, N2, N3, at, down, node_view, observed, primary, report, well};
 use crate::procedures::{AT, control, first, healthy, proposal, started};

@@ -1,4 +1,4 @@
-//! The records of procedures, and the controls that apply to every kind.
+//! Tests procedure records, and the controls that apply to every kind.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, down, nodes, primary, request, rule, serving, standby, told, well,

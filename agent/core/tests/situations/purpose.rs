@@ -1,4 +1,4 @@
-//! What nodes are for: who is preferred, who is waited for, who streams from whom, and until when automation rests.
+//! Tests node tags (failover priority, synchronous membership, cascading replication) and timed pauses.
 
 use crate::fixtures::{
     N1, N2, N3, SYSTEM, at, coordinator_view, down, founded, node_view, primary, report, request, round,
@@ -15,7 +15,7 @@ use agent_core::view::{ClusterView, FenceReceipt, NodeReport, Server, Upstream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A cluster whose agents go by tags.
+/// Returns a cluster with these tags, at a feature level that supports them.
 fn tagged(tags: &[(NodeId, &str, &str)]) -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
     state.level = 2;
@@ -39,7 +39,7 @@ fn holds(node: NodeId, lsn: u64) -> (NodeId, Release) {
     (node, release)
 }
 
-/// Who takes over when n1 was ended and these have pledged.
+/// Returns the node that is promoted after n1 was fenced and the nodes in `released` have pledged.
 fn heir(state: &ClusterState, released: &[(NodeId, Release)]) -> NodeId {
     heir_among(
         state,
@@ -103,7 +103,7 @@ fn a_node_with_copies_of_all_logical_slots_goes_before_a_preferred_one_but_not_b
     );
 }
 
-/// The members of the synchronous set that the primary wants, with all standbys in step.
+/// Returns the synchronous set that the primary chooses when all standbys are caught up.
 pub fn wanted_set(state: &ClusterState) -> BTreeSet<NodeId> {
     let pg = primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)]);
     let mut view = node_view(N1, state, pg);
@@ -142,7 +142,7 @@ fn commits_wait_for_whom_an_operator_lets_them_wait() {
     );
 }
 
-/// Whom n3 is configured to stream from, if n2 is seen as `second`.
+/// Returns n3's upstream host and apply delay, given n2's report `second`.
 fn source_of_n3(state: &ClusterState, second: NodeReport) -> (String, u64) {
     let mut view = node_view(N3, state, standby(at(2, 300), true));
     view.holder = Some(well(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300)])).into());
@@ -230,7 +230,7 @@ fn a_pause_ends_at_its_time_even_without_a_primary() {
 #[test]
 fn a_standby_that_went_along_with_one_promoted_by_hand_is_rewound() {
     let state = tagged(&[(N3, "replicatefrom", "n2")]);
-    // Nobody was granted timeline 3.
+    // Timeline 3 was never granted.
     let mut view = node_view(N3, &state, standby(at(3, 350), false));
     view.memory.lineage = Some(state.epoch);
     view.holder = Some(well(N1, 1, primary(at(2, 300), 100, 1, &[])).into());

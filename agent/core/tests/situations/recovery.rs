@@ -1,4 +1,4 @@
-//! A standby that stays in startup, because it lacks the WAL to become consistent.
+//! Tests a standby that stays in startup because it lacks the WAL to become consistent.
 
 use crate::fixtures::*;
 use agent_core::cluster::SyncMode;
@@ -27,7 +27,7 @@ const STALLED: Situation = Situation {
     pledge: 1,
 };
 
-/// Whether the server is stopped, and the name under which it connects after a stop.
+/// Returns whether the server is stopped, and the application name with which it connects afterward.
 fn outcome(it: Situation) -> (bool, Option<String>) {
     let mut state = serving(SyncMode::Quorum);
     state.timeline = TimelineId(3);

@@ -1,4 +1,4 @@
-//! One server after the other is restarted, and commits go on.
+//! Tests rolling restarts, which restart one server at a time while commits continue.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, node_view, primary, report, request, serving, standby, well,
@@ -59,7 +59,7 @@ const BOTH: [(NodeId, u64); 2] = [(N2, 300), (N3, 300)];
 fn standbys_come_first_and_only_while_another_confirms_commits() {
     let mut state = ordered(&[N1, N2, N3], false, None);
     let alone = coordinator_view(N1, &state, reports(&[(N2, 300)]));
-    // It does not stream, so nothing is lost by it.
+    // n3 is not streaming, so restarting it blocks no commits.
     assert_eq!(turn(&alone), Some(RestartAct::Begin { node: N3 }));
     act_on(&mut state, RestartAct::Begin { node: N3 });
     let mut told = reports(&[(N2, 300)]);
@@ -121,7 +121,7 @@ fn settings_with_which_a_server_does_not_start_end_the_order() {
         killed: false,
     });
     let Some(RestartAct::End { why }) = turn(&coordinator_view(N1, &state, told)) else {
-        panic!("it goes on");
+        panic!("the restart did not end");
     };
     assert!(why.contains("huge_pages"), "{why}");
     act_on(&mut state, RestartAct::End { why });
@@ -172,7 +172,7 @@ fn what_waits_for_a_restart_gets_it_at_its_time_and_once() {
         view.wall = WallTime(20_000 * DAY + minute * 60_000);
         next(&view)
     };
-    assert_eq!(ordered(&state, &told, 121), None, "nobody waits for one");
+    assert_eq!(ordered(&state, &told, 121), None, "no restart is pending");
     for report in &mut told[..2] {
         let pg = report.pg.as_mut().expect("a server");
         pg.pending_restart = vec!["shared_buffers".to_owned()];
@@ -181,7 +181,7 @@ fn what_waits_for_a_restart_gets_it_at_its_time_and_once() {
     assert_eq!(
         ordered(&state, &told, 140),
         None,
-        "who wants it at night does not want it later"
+        "the window has passed"
     );
     let order = ordered(&state, &told, 121).expect("it is due");
     let Command::Restart {

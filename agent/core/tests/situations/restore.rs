@@ -1,4 +1,4 @@
-//! The whole cluster goes back to a point in time: who may be promoted, and what counts afterwards.
+//! Tests in-place restores in the replicated state: which node may be promoted, and which data counts afterward.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, nodes, report, request, round, rule, serving, standby, told,
@@ -44,7 +44,7 @@ pub fn reached(position: Position) -> RestoreReached {
     }
 }
 
-/// n1 served epoch 1 on timeline 2; n2 restores, and has come so far.
+/// Returns a cluster in which n1 was the primary of epoch 1 on timeline 2, and n2's restore has reached `phase`.
 pub fn restoring(phase: RestorePhase) -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
     let steps = [
@@ -141,7 +141,7 @@ fn nothing_is_touched_before_a_majority_has_pledged() {
         id: request("another"),
         released: nodes(&[N1, N2]),
     };
-    act(&mut state, None, other).expect_err("the word on another restore");
+    act(&mut state, None, other).expect_err("a report about another restore");
 }
 
 #[test]
@@ -256,7 +256,7 @@ fn after_the_commit_only_data_of_the_restored_line_are_promoted() {
         change.sync = rule(3, to, 0, &[]);
         change
     };
-    // n2 dies before it was promoted: the others are further, on the line that was given up.
+    // n2 fails before its promotion. The others are ahead, but on the discarded history.
     let old = next(N1, &[(N1, told(2, 300)), (N3, told(2, 300))]);
     assert!(!gate::is_open(&gate::check(&state, &old)));
     let itself = next(N2, &[(N1, left_out(told(2, 300))), (N2, told(2, 150))]);
@@ -377,7 +377,7 @@ fn what_cannot_be_begun_is_refused() {
     act(&mut state, Some("d"), RestoreAct::Commit { round: 1 }).expect_err("nothing was reached");
 }
 
-/// Any word on a restore, mostly on the one that `restoring` begins.
+/// Generates arbitrary restore commands, mostly for the restore that `restoring` starts.
 pub fn any_act() -> impl Strategy<Value = Command> {
     let node = || prop_oneof![Just(N1), Just(N2), Just(N3)];
     let id = || prop_oneof![3 => Just(id()), 1 => Just(request("another"))];

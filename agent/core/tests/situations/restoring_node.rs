@@ -1,4 +1,4 @@
-//! What a node's server does while the whole cluster goes back to a point in time.
+//! Tests a node's decisions during an in-place restore.
 
 use crate::fixtures::{N1, N2, N3, NOW, at, down, node_view, observed, primary, serving, standby};
 use crate::restore::{act, committed, id, reached, restoring, running, to};
@@ -203,7 +203,7 @@ fn the_node_restores_recovers_and_tells() {
     let mut view = node_view(N2, &inspecting, paused(at(2, 150)));
     view.memory.restored = Some(data(1, true));
     assert_does("it has told", &view, "restore-under-way", "");
-    // Its agent pledged when the epoch was ended: that changes nothing here.
+    // The agent pledged when the epoch ended, which does not affect the decision.
     view.pledge = Epoch(2);
     assert_does("it has pledged", &view, "restore-under-way", "");
 }
@@ -235,15 +235,15 @@ fn a_step_forward_goes_on_and_a_step_back_begins_anew() {
             round: 1,
             reached: reached(at(2, 150)),
         };
-        act(&mut state, None, stale).expect_err("the word on the target before");
-        // Another step before that one was there: where the data stand is not known.
+        act(&mut state, None, stale).expect_err("a report about the previous target");
+        // After a further step before the last target was reached, the data's position is unknown.
         act(&mut state, Some("again"), RestoreAct::Step { target: to(170) }).expect("a step");
         assert!(!running(&state).expect("it runs").goes_on());
     }
     let mut state = restoring(RestorePhase::Inspecting);
     act(&mut state, Some("step"), RestoreAct::Step { target: to(160) }).expect("a step");
     act(&mut state, Some("yes"), RestoreAct::Commit { round: 1 })
-        .expect_err("what was looked at is not there any more");
+        .expect_err("the inspected data has been replaced");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! A rollout on its way: who may say what of it, and what comes next.
+//! Tests a rollout's replicated state: which commands are accepted from which node, and the executor's next step.
 
 use crate::fixtures::{N1, N2, request, serving};
 use agent_core::cluster::{
@@ -149,7 +149,7 @@ fn after_a_failover_the_steps_are_looked_for_and_the_one_that_was_begun_is_begun
     let mut intact = state.clone();
     act(&mut intact, verified(1)).expect("all there");
     assert_eq!(next(&intact), Move::Intend(1), "the intent is another node's");
-    // What an asynchronous failover has lost is done again.
+    // A step that an asynchronous failover lost is executed again.
     act(&mut state, verified(0)).expect("lost");
     assert_eq!(next(&state), Move::Intend(0));
     assert!(
@@ -300,7 +300,7 @@ fn an_abort_cleans_up_what_was_begun_and_undoes_what_was_done_where_that_was_ask
         },
     )
     .expect("aborting");
-    // The clean-up ends with the intent: the step had no effect.
+    // The cleanup clears the intent, because the step had no effect.
     let mut clean = state.clone();
     let cleaned = RolloutAct::Cleaned {
         id: rollout(),
@@ -413,7 +413,7 @@ fn any_plan() -> impl Strategy<Value = RolloutPlan> {
     })
 }
 
-/// Any order or word, also those that make no sense.
+/// Generates arbitrary rollout commands, including invalid ones.
 pub fn any_act() -> impl Strategy<Value = Command> {
     let id = || (0..3_u32).prop_map(|number| RequestId(format!("r{number}")));
     let epoch = || (0..4_u64).prop_map(Epoch);

@@ -1,4 +1,4 @@
-//! How a rollout makes way for others: for their locks, their load, and their standbys.
+//! Tests how a rollout yields to other sessions' locks, server load and replication lag.
 
 use agent_core::cluster::{CancelOnly, RolloutLimits};
 use agent_core::rollout::{

@@ -1,4 +1,4 @@
-//! A cluster that follows another one.
+//! Tests standby clusters, which follow a source cluster.
 
 use crate::fixtures::*;
 use agent_core::cluster::{ClusterState, Command, OtherSite, SiteAct, SyncMode};
@@ -41,7 +41,7 @@ fn stopped(nodes: &[NodeId]) -> SiteAct {
     }
 }
 
-/// n1 was the primary, and leads the others.
+/// Returns a standby cluster in which n1, the former primary, streams from the source and cascades to the others.
 fn following() -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
     state.level = 2;
@@ -128,7 +128,7 @@ fn who_has_most_takes_over_and_only_when_nothing_more_is_received() {
     state.apply(&grant).expect("the gate is open");
     assert_eq!((state.holder, state.epoch), (Some(N1), Epoch(2)));
     assert!(state.following.is_none() && state.timeline > at(7, 0).timeline);
-    // Its standbys may still lie on the line that was followed.
+    // The standbys may still be on the source cluster's timeline.
     assert!(state.was_granted(at(7, 0).timeline));
 }
 

@@ -1,4 +1,5 @@
-//! Readers of changes go on: standbys take copies of their slots up, and one that has them is promoted.
+//! Tests logical replication slot copies: a standby restarts to load its copies, so that consumers can continue after
+//! its promotion.
 
 use crate::fixtures::{N1, N2, N3, at, node_view, primary, report, serving, standby};
 use agent_core::cluster::{ClusterState, SyncMode};
@@ -18,7 +19,7 @@ fn lacking(at_start: bool) -> PgObservation {
     }
 }
 
-/// `me` follows n1, which these stream from.
+/// Returns the view of `me`, which follows n1. The nodes in `streaming` stream from n1.
 fn following<'a>(
     state: &'a ClusterState,
     me: NodeId,

@@ -1,4 +1,4 @@
-//! A standby does not stream: each cause has its own mend, and only one of them is a copy.
+//! Tests standbys that do not stream. Each cause has its own remedy, and only one requires a new copy.
 
 use crate::fixtures::{N1, N2, NOW, at, down, node_view, observed, primary, report, serving, standby};
 use agent_core::cluster::{ClusterState, SyncMode};
@@ -10,7 +10,7 @@ use agent_core::pg::{ControlState, Lsn, SystemId};
 use agent_core::time::MonoTime;
 use agent_core::view::Server;
 
-/// n2 has followed n1 for long, and has not streamed for `seconds`.
+/// Returns the view of n2, which is configured to follow n1 but has not streamed for `seconds`.
 fn silent<'a>(state: &'a ClusterState, seconds: u64, found: NotStreaming) -> NodeView<'a> {
     let mut view = node_view(N2, state, standby(at(2, 250), false));
     view.holder = Some(report(N1, primary(at(2, 300), 100, 1, &[])).into());
@@ -57,7 +57,7 @@ fn removed(elsewhere: Option<bool>) -> NotStreaming {
     answer(Answer::WalRemoved { file, elsewhere })
 }
 
-/// The reason that is shown first, and what is done.
+/// Returns the ID of the first reason and the kind of action.
 fn said(decision: &Decision<NodeAction>) -> (&str, &str) {
     let id = decision.reasons.first().map_or("", |reason| reason.id.as_str());
     let action = match decision.actions.as_slice() {
@@ -185,7 +185,7 @@ fn each_cause_has_its_mend_and_only_wal_that_is_nowhere_means_a_copy() {
     for (cause, found, id, action) in table {
         let early = decide(&silent(&state, 59, found.clone()));
         assert_eq!(said(&early), (id, "wait"), "{cause}, early");
-        // However long it lasts.
+        // After the grace period, only the cause determines the action.
         let late = decide(&silent(&state, 100, found));
         assert_eq!(said(&late), (id, action), "{cause}");
         let reason = &late.reasons[0];
@@ -228,7 +228,7 @@ fn a_replay_that_stands_still_for_want_of_settings_starts_again_at_once_even_whi
 fn wal_of_a_line_that_was_left_is_rewound_whatever_was_known_of_the_data_before() {
     let state = serving(SyncMode::Quorum);
     let mut view = silent(&state, 90, answer(Answer::Streams));
-    // It was given WAL beyond the fork at 100 since it began to follow.
+    // The standby received WAL beyond the fork at LSN 100 after it started following.
     let found = view.pg.not_streaming.take();
     view.pg = standby(at(1, 150), false);
     view.pg.not_streaming = found;
@@ -272,7 +272,7 @@ fn a_server_that_does_not_come_up_says_what_it_waits_for() {
     );
     let mut lost = starting(90, removed(Some(false)));
     assert_eq!(said(&decide(&lost)), ("wal-is-to-be-had", "copy"));
-    // What it has is part of what it told.
+    // The data backs the position that the node has pledged, so it must be kept.
     lost.pledge = Epoch(2);
     assert_eq!(said(&decide(&lost)).1, "wait");
     lost.pg.not_streaming = None;

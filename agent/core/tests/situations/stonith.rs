@@ -1,4 +1,4 @@
-//! Machines that others turn off, and nodes that an operator keeps out.
+//! Tests STONITH, manual fencing and watchdog requirements.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, coordinator_view, down, node_view, nodes, primary, report, request, round, rule,
@@ -249,7 +249,7 @@ fn the_receipt_of_a_former_life_proves_nothing_of_the_present_one() {
     let mut later = report(N1, down());
     later.incarnation = 2;
     view.reports.reports.insert(N1, (MonoTime(0), later.into()));
-    // It may have been promoted in its later life: nothing is granted on that word, and the machine is turned off.
+    // The later incarnation may have been promoted. The old receipt allows no grant, so the machine is powered off.
     assert!(!grants(&view) && turns_off(&view), "{:?}", decide(&view));
 }
 

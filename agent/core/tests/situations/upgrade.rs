@@ -1,5 +1,5 @@
-//! Two clusters, one of which takes the other's place: whatever comes late, is sent twice, or is begun by somebody who dies, clients
-//! never write to a side that does not have everything that was acknowledged.
+//! Tests the cutover between the two clusters of a major upgrade. Despite delayed or duplicated messages and executor
+//! crashes, clients never write to a cluster that lacks an acknowledged commit.
 
 use crate::fixtures::{request, serving};
 use agent_core::cluster::{
@@ -52,18 +52,18 @@ fn reach(state: &ClusterState, phase: UpgradePhase) -> Command {
     })
 }
 
-/// What may happen next.
+/// An event of the model.
 #[derive(Debug, Clone, Copy)]
 enum Happens {
     Write {
         new: bool,
     },
     Order(UpgradeOrder),
-    /// The executor looks, and does what the phase asks for. What it sends may be delivered later.
+    /// The executor performs the current phase's step. Its messages may be delivered later.
     Step,
-    /// It dies; the next one knows nothing of what this one had drained.
+    /// The executor dies. Its successor does not know how far it had drained replication.
     ExecutorDies,
-    /// One of the messages that are under way arrives, maybe not for the last time.
+    /// Delivers a message in flight. With `again`, the message also stays in flight.
     Arrives {
         which: usize,
         again: bool,
@@ -86,13 +86,13 @@ fn happens() -> impl Strategy<Value = Happens> {
 struct World {
     old: ClusterState,
     new: ClusterState,
-    /// Rows that were acknowledged, and how many of them each side has.
+    /// The number of acknowledged rows, followed by how many of them each cluster has.
     acknowledged: u32,
     old_has: u32,
     new_has: u32,
     to_old: Vec<Command>,
     to_new: Vec<Command>,
-    /// The number of the step that this executor has begun itself, and may end.
+    /// The number of the attempt that this executor started, and may therefore complete.
     begun: Option<u64>,
 }
 
@@ -126,7 +126,7 @@ impl World {
             (UpgradePhase::Building, _) => UpgradePhase::Copying,
             (UpgradePhase::Copying, _) => UpgradePhase::Following,
             (UpgradePhase::Following, Some(UpgradeOrder::Cutover)) => {
-                // It waits for its own entry, and goes by its number.
+                // The executor waits for its own log entry, whose number identifies the attempt.
                 let begins = reach(&self.old, UpgradePhase::CuttingOver);
                 self.begun = self.old.apply(&begins).ok().map(|_| self.old.clients.turn);
                 return;
@@ -148,7 +148,7 @@ impl World {
             (UpgradePhase::RollingBack, _) if self.begun == Some(turn) => {
                 let wanted = of(&self.old).new_side();
                 if self.new.clients.turn != wanted.turn {
-                    // The new side has not said yet that it has no clients left.
+                    // The new cluster has not yet confirmed that it has no clients.
                     return self.tell_new_side();
                 }
                 self.old_has = self.new_has;
@@ -171,7 +171,7 @@ impl World {
             None => (&mut self.old, &mut self.to_old, which),
             Some(at) => (&mut self.new, &mut self.to_new, at),
         };
-        // What does not fit any more is refused.
+        // Outdated messages are rejected.
         let _ = state.apply(&under_way[at]);
         if !again {
             under_way.remove(at);

@@ -1,4 +1,5 @@
-//! The new cluster of a major upgrade takes over what operators decide for the old one, and the other way round in a rollback.
+//! Tests that the new cluster of a major upgrade inherits the operator's changes to the old one, and the reverse in a
+//! rollback.
 
 use crate::fixtures::{N2, N3, request, serving};
 use agent_core::cluster::{

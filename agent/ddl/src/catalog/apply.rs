@@ -1,10 +1,10 @@
-//! What a schema is after a statement. It is only as exact as the judgement of later statements needs.
+//! Applies statements to the catalog. Only details that the analysis of later statements needs are tracked.
 
 use super::{Catalog, Domain, Index, Kind, Names, Sequence, Table, Trigger};
 use crate::model::{Act, DomainAct, DroppedKind, IndexAct, Name, TypeAct, identifier};
 
 impl Catalog {
-    /// Takes over what a statement does to the schema.
+    /// Updates the catalog with the effects of a statement.
     pub fn apply(&mut self, act: &Act) {
         self.track_rows(act);
         match act {
@@ -140,7 +140,7 @@ impl Catalog {
             Act::CreateFunction { name, volatile, body } => {
                 let known = self.functions.entry(name.name.clone()).or_default();
                 known.volatile = *volatile;
-                // There may be several of one name, and a call may mean any of them.
+                // Overloads share one entry, because a call could resolve to any of them.
                 known.body.words.extend(body.words.iter().cloned());
                 known.body.hidden |= body.hidden;
             }
@@ -222,7 +222,7 @@ impl Catalog {
     }
 }
 
-/// What the keys of an index add to its name.
+/// Returns the part of a generated index name that comes from the keys.
 pub(crate) fn key_names(keys: &[Option<String>]) -> String {
     let names: Vec<&str> = keys.iter().map(|key| key.as_deref().unwrap_or("expr")).collect();
     names.join("_")

@@ -1,16 +1,16 @@
-//! The functions that every server has: `functions.txt`, taken from servers.
+//! The volatility of built-in functions, read from `functions.txt`, which was generated from real servers.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-/// What a name before a parenthesis is.
+/// Classifies a name that is followed by a parenthesis.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Known {
-    /// A word of the grammar: `in (`, `varchar (`.
+    /// An SQL keyword, as in `in (` or `varchar (`.
     Grammar,
-    /// A function that gives the same value for all rows of a statement.
+    /// A function that returns the same value for all rows of a statement.
     Steady,
-    /// One of the functions of that name does not.
+    /// A function with at least one volatile overload.
     Volatile,
 }
 
@@ -23,7 +23,7 @@ static SERVERS_OWN: LazyLock<HashMap<&str, Known>> = LazyLock::new(|| {
             "grammar:" => kind = Known::Grammar,
             "steady:" => kind = Known::Steady,
             "volatile:" => kind = Known::Volatile,
-            // `left (` and `like (` are words first, and no function of such a name is volatile.
+            // Names such as `left` and `like` stay classified as keywords. No function with such a name is volatile.
             names => names.split(' ').for_each(|name| {
                 known.entry(name).or_insert(kind);
             }),
@@ -32,7 +32,7 @@ static SERVERS_OWN: LazyLock<HashMap<&str, Known>> = LazyLock::new(|| {
     known
 });
 
-/// Functions of the usual extensions that give another value for each row, and change nothing.
+/// Volatile functions of common extensions that have no side effects.
 const EXTENSIONS: [&str; 5] = [
     "gen_random_bytes",
     "gen_salt",
@@ -41,7 +41,7 @@ const EXTENSIONS: [&str; 5] = [
     "uuid_generate_v4",
 ];
 
-/// What every server, or a usual extension, knows a function as; the name has its schema if that was written.
+/// Classifies a built-in function or one from a common extension. The name includes a schema if the call did.
 #[must_use]
 pub fn known(function: &str) -> Option<Known> {
     let name = function.rsplit('.').next().unwrap_or_default();

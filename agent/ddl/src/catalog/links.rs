@@ -1,24 +1,24 @@
-//! Which relations point at which, kept beside them: asked for each statement, they would otherwise be looked for in the whole
-//! schema each time.
+//! A reverse index of references between relations. Without it, every statement would need a search of the whole
+//! schema.
 
 use super::{Catalog, Index, Kind, Table};
 use crate::model::{ConstraintKind, Name};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How a relation points at a name.
+/// The way in which a relation refers to a target name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Link {
-    /// It inherits from it, or is a partition of it.
+    /// The relation inherits from the target or is a partition of it.
     Child,
-    /// It has a foreign key to it.
+    /// The relation has a foreign key to the target.
     Key,
-    /// It is a view that reads it.
+    /// The relation is a view that reads the target.
     Reader,
-    /// It is an index of it.
+    /// The relation is an index on the target.
     Index,
-    /// It has a constraint of that name.
+    /// The relation has a constraint with the target name.
     Constraint,
-    /// It has that name, in whatever schema, in lower case.
+    /// The target is the relation's own name, in lowercase and without a schema.
     Called,
 }
 
@@ -29,7 +29,7 @@ pub struct Links {
 }
 
 impl Links {
-    /// The relations that point at `name` in this way.
+    /// Returns the relations that have a link of this kind to `name`.
     pub fn to<'a>(&'a self, link: Link, name: &Name) -> impl Iterator<Item = &'a Name> + use<'a> {
         self.to.get(&(link, name.clone())).into_iter().flatten()
     }
@@ -53,7 +53,7 @@ impl Links {
 }
 
 impl Catalog {
-    /// Changes a table, if it is there, and what is known of whom it points at.
+    /// Modifies a table if it exists, and updates its links.
     pub(super) fn change<T>(&mut self, name: &Name, change: impl FnOnce(&mut Table) -> T) -> Option<T> {
         let known = self.tables.get_mut(name)?;
         let changed = change(known);
@@ -84,12 +84,12 @@ impl Catalog {
         Some(index)
     }
 
-    /// The tables and views of that name (in lower case), whatever their schema.
+    /// Returns the tables and views in any schema whose lowercase name is `name`.
     pub fn called(&self, name: &str) -> impl Iterator<Item = &Name> + use<'_> {
         self.links.to(Link::Called, &Name::new(None, name))
     }
 
-    /// Whether a table of the schema that `name` is in has a constraint of that name.
+    /// Returns whether any table in the schema of `name` has a constraint with this name.
     pub(super) fn is_constraint(&self, name: &Name) -> bool {
         self.links.to(Link::Constraint, name).next().is_some()
     }

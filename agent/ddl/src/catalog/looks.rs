@@ -1,10 +1,10 @@
-//! What a query, view or function may look at, as far as the schema tells: other views and functions included.
+//! Determines which relations a query, view or function may access, following the views and functions in the catalog.
 
 use super::{Catalog, Kind};
 use crate::model::{Body, Name};
 use std::collections::BTreeSet;
 
-/// A function that the script or the dump makes.
+/// A function created by the script or the dump.
 #[derive(Debug, Clone, Default)]
 pub struct Function {
     /// Not declared IMMUTABLE or STABLE.
@@ -12,7 +12,7 @@ pub struct Function {
     pub body: Body,
 }
 
-/// A trigger, or a rule, which acts once for each statement.
+/// A trigger or a rule. A rule is treated as a statement-level trigger.
 #[derive(Debug, Clone)]
 pub struct Trigger {
     pub name: String,
@@ -22,7 +22,7 @@ pub struct Trigger {
     pub function: String,
 }
 
-/// Trigger functions of PostgreSQL and of the usual extensions that look at no table.
+/// Trigger functions of PostgreSQL and common extensions that read no table.
 const PLAIN_TRIGGERS: [&str; 6] = [
     "autoinc",
     "insert_username",
@@ -33,7 +33,7 @@ const PLAIN_TRIGGERS: [&str; 6] = [
 ];
 
 impl Catalog {
-    /// The relations that hold rows of `table`, or show them: its parents, and all that inherit from these.
+    /// Returns the inheritance tree of `table`: the table, its ancestors and all of their descendants.
     fn family(&self, table: &Name) -> Vec<Name> {
         let mut family = vec![table.clone()];
         let mut at = 0;
@@ -51,10 +51,11 @@ impl Catalog {
         family
     }
 
-    /// What an update of `table` changes, by name in lower case: the table, and what its triggers write.
+    /// Returns the lowercase names of the relations that an update of `table` changes, including those written by
+    /// triggers.
     ///
     /// # Errors
-    /// A trigger does not act row by row, or may look at what the update changes.
+    /// Fails if a trigger is statement-level or may read data that the update changes.
     pub fn changed_by_update(&self, table: &Name) -> Result<BTreeSet<String>, String> {
         let family = self.family(table);
         let mut changed: BTreeSet<String> = family.iter().map(|name| name.name.to_lowercase()).collect();
@@ -84,7 +85,7 @@ impl Catalog {
         Ok(changed)
     }
 
-    /// Adds the relations that a function, and those that it calls, may write.
+    /// Adds to `changed` the relations that `function` and its callees may write.
     fn written(&self, function: &str, changed: &mut BTreeSet<String>, seen: &mut BTreeSet<String>) {
         let Some(known) = self.functions.get(function) else {
             return;
@@ -105,8 +106,8 @@ impl Catalog {
         }
     }
 
-    /// The first of `names` (in lower case) that a text may look at, itself or through views and functions; or what hides
-    /// whether it does.
+    /// Returns the first of `names` (lowercase) that `body` may read, directly or through views and functions. If some
+    /// of the SQL cannot be analyzed, returns a description of that instead.
     #[must_use]
     pub fn looks(&self, body: &Body, names: &BTreeSet<String>) -> Option<String> {
         let mut seen = BTreeSet::new();
@@ -124,7 +125,7 @@ impl Catalog {
                 }
                 todo.extend(self.functions.get(word).map(|function| &function.body));
                 if body.asks() {
-                    // A materialized view keeps what it was made of.
+                    // Skip materialized views: they store their rows, so reading one does not read its sources.
                     let there = self.called(word).filter_map(|name| self.tables.get(name));
                     todo.extend(
                         there

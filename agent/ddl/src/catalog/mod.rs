@@ -1,4 +1,4 @@
-//! What is known of a schema: from a dump, and from the statements judged so far.
+//! An in-memory model of the schema, built from a dump and from the statements analyzed so far.
 
 pub(crate) mod apply;
 mod empty_tables;
@@ -22,28 +22,28 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Clone, Default)]
 pub struct Catalog {
-    /// Whether a dump of the schema was given: then what it lacks does not exist.
+    /// Whether a schema dump was loaded. If so, an object that is missing here does not exist.
     pub complete: bool,
     pub tables: BTreeMap<Name, Table>,
     pub indexes: BTreeMap<Name, Index>,
     pub sequences: BTreeMap<Name, Sequence>,
     pub domains: BTreeMap<Name, Domain>,
-    /// Other types, and which file made them.
+    /// Types other than domains, each with the number of the file that created it.
     pub types: BTreeMap<Name, u32>,
-    /// Functions that the script or the dump makes.
+    /// Functions created by the script or the dump.
     pub functions: BTreeMap<String, Function>,
     /// Functions that operators and casts call.
     pub unseen: BTreeSet<String>,
-    /// Triggers, and rules, that do more than their table's own statement says.
+    /// Triggers and rules, which add side effects to statements on their table.
     pub triggers: Vec<Trigger>,
-    /// Published tables, and the publication.
+    /// Maps each published table to its publication.
     pub published: BTreeMap<Name, String>,
-    /// A publication of all tables.
+    /// The name of a `FOR ALL TABLES` publication, if there is one.
     pub publishes_all: Option<String>,
-    /// The file under judgement, from 1; 0 while what is there already is read. Files that are deployed one by one have numbers of
-    /// their own: what an earlier one made may be in use.
+    /// The 1-based number of the file being analyzed, or 0 while the existing schema is loaded. Files that are deployed
+    /// separately get different numbers, because objects from an earlier file may already be in use.
     pub file: u32,
-    /// The schema that `SET search_path` put first.
+    /// The first schema of the last `SET search_path`.
     pub search_path: Option<String>,
     links: Links,
 }
@@ -58,17 +58,17 @@ pub enum Kind {
 #[derive(Debug, Clone)]
 pub struct Table {
     pub kind: Kind,
-    /// The file that made it; 0: it was there before.
+    /// The number of the file that created the table, or 0 if it already existed.
     pub made: u32,
     /// No statement since its creation can have added rows.
     pub empty: bool,
     pub columns: Vec<Column>,
     pub constraints: Vec<Constraint>,
     pub parents: Vec<Name>,
-    /// Its bound, if it is a partition.
+    /// The partition bound, if the table is a partition.
     pub bound: Option<String>,
     pub partition_by: Option<String>,
-    /// What a view reads, and its text.
+    /// For a view, the relations that it reads.
     pub reads: Vec<Name>,
     pub body: Body,
 }
@@ -81,7 +81,7 @@ pub struct Index {
     pub keys: Vec<Option<String>>,
     pub expressions: Vec<Expr>,
     pub predicate: Option<Expr>,
-    /// What makes it: all that follows the table's name.
+    /// The part of `CREATE INDEX` that follows the table name.
     pub definition: String,
 }
 
@@ -99,7 +99,7 @@ pub struct Domain {
 }
 
 impl Catalog {
-    /// The relation that a written name means.
+    /// Resolves a relation name as written in a statement, using the search path.
     #[must_use]
     pub fn resolve(&self, name: &Name) -> Name {
         match &self.search_path {
@@ -115,13 +115,13 @@ impl Catalog {
         }
     }
 
-    /// Whether there is a relation of that name, as far as is known.
+    /// Returns whether a table, view, index or sequence with this name is known.
     #[must_use]
     pub fn is_relation(&self, name: &Name) -> bool {
         self.tables.contains_key(name) || self.indexes.contains_key(name) || self.sequences.contains_key(name)
     }
 
-    /// The name that a new relation gets.
+    /// Returns the name of a newly created object, qualified by the search path.
     #[must_use]
     pub fn place(&self, name: &Name) -> Name {
         match &self.search_path {
@@ -130,7 +130,7 @@ impl Catalog {
         }
     }
 
-    /// Whether a function is volatile, if that is known; the name has its schema if that was written.
+    /// Returns whether a function is volatile, or `None` if it is unknown. The name includes a schema if the call did.
     #[must_use]
     pub fn volatile(&self, function: &str) -> Option<bool> {
         match functions::known(function) {
@@ -147,7 +147,7 @@ impl Catalog {
         self.tables.get(name)
     }
 
-    /// The file that made a relation or type; 0 where it was there before, or is not known.
+    /// Returns the number of the file that created a relation or type, or 0 if it already existed or is unknown.
     fn made(&self, name: &Name) -> u32 {
         if let Some(table) = self.tables.get(name) {
             return table.made;
@@ -161,14 +161,14 @@ impl Catalog {
         sequence.or_else(domain).or_else(ty).unwrap_or(0)
     }
 
-    /// Whether nobody can be using the relation or type yet: the file under judgement made it.
+    /// Returns whether the current file created the relation or type, so that no other session can be using it yet.
     #[must_use]
     pub fn fresh(&self, name: &Name) -> bool {
         let made = self.made(name);
         made > 0 && made == self.file
     }
 
-    /// Whether an earlier file under judgement made it: it is in use if that one has been deployed.
+    /// Returns whether an earlier analyzed file created the object. If that file is deployed, the object is in use.
     #[must_use]
     pub fn earlier(&self, name: &Name) -> bool {
         let made = self.made(name);
@@ -184,7 +184,7 @@ impl Catalog {
             .find(|known| known.name == column)
     }
 
-    /// Partitions and inheritance children, all the way down.
+    /// Returns partitions and inheritance children, recursively.
     #[must_use]
     pub fn descendants(&self, table: &Name) -> Vec<Name> {
         let mut found: Vec<Name> = Vec::new();
@@ -200,13 +200,13 @@ impl Catalog {
         found
     }
 
-    /// The tables and views of a schema.
+    /// Returns the tables and views of a schema.
     pub fn in_schema(&self, schema: &str) -> impl Iterator<Item = &Name> {
         let there = Name::new(Some(schema.to_owned()), "").schema;
         self.tables.keys().filter(move |name| name.schema == there)
     }
 
-    /// The partitions of a table, without theirs.
+    /// Returns the direct partitions of a table.
     pub fn partitions<'a>(&'a self, parent: &'a Name) -> impl Iterator<Item = &'a Name> {
         self.links
             .to(Link::Child, parent)
@@ -219,7 +219,6 @@ impl Catalog {
             .is_some_and(|known| known.partition_by.is_some())
     }
 
-    /// The default partition of a partitioned table.
     #[must_use]
     pub fn default_partition(&self, parent: &Name) -> Option<Name> {
         self.partitions(parent)
@@ -230,7 +229,7 @@ impl Catalog {
             .cloned()
     }
 
-    /// The tables whose foreign keys point at `parent`, each with the constraint.
+    /// Returns each foreign key that references `parent`, with its table.
     pub fn referencing<'a>(&'a self, parent: &'a Name) -> impl Iterator<Item = (&'a Name, &'a Constraint)> {
         let there = self.links.to(Link::Key, parent);
         let there = there.filter_map(|name| self.tables.get_key_value(name));
@@ -245,7 +244,7 @@ impl Catalog {
         })
     }
 
-    /// The views that read `table`, directly.
+    /// Returns the views that read `table` directly.
     pub fn views_of<'a>(&'a self, table: &'a Name) -> impl Iterator<Item = &'a Name> {
         self.links.to(Link::Reader, table)
     }
@@ -255,7 +254,7 @@ impl Catalog {
         there.filter_map(|name| self.indexes.get_key_value(name))
     }
 
-    /// The tables with a column of the domain.
+    /// Returns the tables that have a column of this domain.
     #[must_use]
     pub fn users_of_domain(&self, domain: &Name) -> Vec<Name> {
         let written = domain.folded();
@@ -268,7 +267,6 @@ impl Catalog {
             .collect()
     }
 
-    /// A constraint of a table by its name.
     #[must_use]
     pub fn constraint(&self, table: &Name, name: &str) -> Option<&Constraint> {
         self.tables
@@ -278,7 +276,7 @@ impl Catalog {
             .find(|constraint| constraint.name.as_deref() == Some(name))
     }
 
-    /// The publication that a table is in.
+    /// Returns the publication that includes the table.
     #[must_use]
     pub fn publication_of(&self, table: &Name) -> Option<&str> {
         self.published
@@ -287,7 +285,7 @@ impl Catalog {
             .map(String::as_str)
     }
 
-    /// The domain that a type is, if it is one that is known.
+    /// Returns the definition of `ty` if it is a known domain.
     #[must_use]
     pub fn domain_of(&self, ty: &TypeName) -> Option<&Domain> {
         if self.domains.is_empty() {
@@ -300,7 +298,7 @@ impl Catalog {
         self.domains.get(&self.resolve_type(&Name::new(schema, name)))
     }
 
-    /// The type or domain that a written name means.
+    /// Resolves a type or domain name as written in a statement, using the search path.
     #[must_use]
     pub fn resolve_type(&self, name: &Name) -> Name {
         let there = self.place(name);
@@ -329,7 +327,7 @@ impl Table {
         }
     }
 
-    /// Whether NULL is already impossible in the column.
+    /// Returns whether a valid constraint already prevents NULL in the column.
     #[must_use]
     pub fn is_not_null(&self, column: &str) -> bool {
         let by_column = self

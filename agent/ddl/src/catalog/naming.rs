@@ -1,15 +1,15 @@
-//! The names that PostgreSQL gives to constraints and indexes that have none.
+//! Reproduces the names that PostgreSQL generates for unnamed constraints and indexes.
 
 use super::Catalog;
 use crate::model::{Constraint, ConstraintKind, Name, identifier};
 use crate::read::key_parts;
 
-/// Names that a statement takes or gives free before the catalogue knows of it.
+/// Names that the current statement assigns or frees, and that are not yet reflected in the catalog.
 #[derive(Debug, Clone, Default)]
 pub struct Names {
     pub given: Vec<String>,
     pub dropped: Vec<String>,
-    /// Columns that it adds.
+    /// Columns that the statement adds.
     pub columns: Vec<String>,
 }
 
@@ -25,7 +25,7 @@ impl Names {
 }
 
 impl Catalog {
-    /// `table_second_label`, with a number behind it where that is taken.
+    /// Returns `table_second_label`, with a numeric suffix if that name is taken.
     #[must_use]
     pub fn free_name(&self, table: &Name, second: &str, label: &str, names: &Names) -> String {
         let plain = object_name(&table.name, second, label);
@@ -38,7 +38,7 @@ impl Catalog {
             .unwrap_or(plain)
     }
 
-    /// The name of a constraint: its own, or the one that the server gives it.
+    /// Returns the constraint's explicit name, or the name that the server would generate.
     #[must_use]
     pub fn constraint_name(&self, table: &Name, constraint: &Constraint, names: &Names) -> String {
         if let Some(name) = &constraint.name {
@@ -47,7 +47,7 @@ impl Catalog {
         let (second, label) = match &constraint.kind {
             ConstraintKind::NotNull { column } => (column.clone(), "not_null"),
             ConstraintKind::Check(expr) => {
-                // A name in a condition may also be a word of SQL: only the columns count, where they are known.
+                // A name in the condition may be an SQL keyword. If the table is known, count only its columns.
                 let mut columns: Vec<&String> = expr
                     .names
                     .iter()
@@ -84,7 +84,7 @@ impl Catalog {
     }
 }
 
-/// The parts with `_` between them, the longer of the first two cut until it fits.
+/// Joins the parts with `_`, truncating the longer of the first two until the name fits.
 pub(super) fn object_name(first: &str, second: &str, label: &str) -> String {
     let separators = if second.is_empty() { 1 } else { 2 };
     let room = identifier::MAX_BYTES.saturating_sub(label.len() + separators);
@@ -117,7 +117,7 @@ mod tests {
         assert_eq!(
             object_name(&"é".repeat(40), "", "key").len(),
             62,
-            "no half letter"
+            "truncation must not split a character"
         );
     }
 }

@@ -1,4 +1,5 @@
-//! Names that change. Whatever points at the old one has to point at the new one, or what is said of it later is missed.
+//! Applies renames to the catalog. Every reference to the old name must be updated, or later statements would be
+//! analyzed against stale dependencies.
 
 use super::links::Link;
 use super::{Catalog, Table};
@@ -93,7 +94,7 @@ impl Catalog {
         }
     }
 
-    /// A constraint and its index have one name.
+    /// Renames a constraint and its index, which share a name.
     pub(super) fn rename_constraint(&mut self, table: &Name, from: &str, to: &str) {
         self.change(table, |known| {
             let columns = known
@@ -115,7 +116,7 @@ impl Catalog {
         self.rename_type(name, &Name::new(Some(schema.to_owned()), name.name.clone()));
     }
 
-    /// A type or domain, in all columns of it.
+    /// Renames a type or domain, and updates all columns and domains that use it.
     pub(super) fn rename_type(&mut self, from: &Name, to: &Name) {
         if let Some(known) = self.types.remove(from) {
             self.types.insert(to.clone(), known);

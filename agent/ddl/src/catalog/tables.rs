@@ -1,4 +1,4 @@
-//! What a table and its columns are after a statement.
+//! Applies statements that create, alter or drop tables, columns and sequences to the catalog.
 
 use super::naming::object_name;
 use super::{Catalog, Index, Kind, Names, Sequence, Table};
@@ -28,7 +28,7 @@ impl Catalog {
         if *if_not_exists && self.tables.contains_key(&name) {
             return;
         }
-        // With IF NOT EXISTS as well: what is not known to be there is made.
+        // This includes IF NOT EXISTS: a table that is not in the catalog is assumed to be created.
         let mut table = Table::new(Kind::Table, self.file);
         table.empty = !from_query;
         table.partition_by.clone_from(partition_by);
@@ -60,7 +60,7 @@ impl Catalog {
     }
 
     fn add_column(&mut self, table: &Name, column: &Column) {
-        // First, for its constraints are named after it.
+        // Add the column first, because the generated names of its constraints depend on it.
         self.change(table, |known| {
             known.columns.retain(|other| other.name != column.name);
             known.columns.push(column.clone());
@@ -161,7 +161,6 @@ impl Catalog {
                 self.rename_table(table, &new);
                 *table = new;
             }
-            // The server knows an index by either name.
             TableAction::RenameColumn { from, to } => self.rename_column(table, from, to),
             TableAction::RenameConstraint { from, to } => self.rename_constraint(table, from, to),
             _ if kind == AlteredKind::View => {}
@@ -283,7 +282,7 @@ impl Catalog {
                     .into_iter()
                     .filter(|child| self.tables.get(child).is_some_and(|table| table.bound.is_some()))
                     .collect();
-                // With CASCADE they go as well, and without it there are none.
+                // CASCADE drops the dependent views. Without CASCADE, a successful drop implies that there are none.
                 let views: Vec<Name> = self.views_of(name).cloned().collect();
                 for view in views {
                     self.forget(DroppedKind::View, &view);

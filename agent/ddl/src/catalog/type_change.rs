@@ -1,24 +1,25 @@
-//! What a change of a column's type costs: PostgreSQL's binary-coercible pairs and length rules, as a table.
+//! Determines the cost of changing a column's type, from PostgreSQL's binary-coercible type pairs and length rules.
 
 use super::{Catalog, Domain};
 use crate::model::TypeName;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// Only the catalogue changes. `same_operators`: indexes on the column stay as they are.
+    /// Only the system catalog changes. If `same_operators` is true, indexes on the column are not rebuilt.
     Free {
         same_operators: bool,
     },
-    /// timestamp and timestamptz: free while the session's time zone is UTC; indexes are rebuilt.
+    /// Between timestamp and timestamptz. No rewrite is needed if the session's time zone is UTC, but indexes are
+    /// rebuilt.
     FreeInUtc,
     Rewrite,
-    /// The old type is not known, and the new one is often free.
+    /// The old type is unknown, and a change to the new type often needs no rewrite.
     UnknownOftenFree,
-    /// The old type is not known, and the new one is hardly ever free.
+    /// The old type is unknown, and a change to the new type almost always needs a rewrite.
     UnknownLikelyRewrite,
 }
 
-/// What the judgement of types asks a catalogue.
+/// Looks up domain definitions for `type_change`.
 pub trait Domains {
     fn domain(&self, ty: &TypeName) -> Option<&Domain>;
 }
@@ -29,13 +30,13 @@ impl Domains for Catalog {
     }
 }
 
-/// The cost of changing a column from `old` (if known) to `new`, without USING.
+/// Returns the cost of changing a column from `old` (if known) to `new` without a USING clause.
 #[must_use]
 pub fn type_change(domains: &impl Domains, old: Option<&TypeName>, new: &TypeName) -> Change {
     let Some(old) = old else {
         return unknown(new);
     };
-    // A domain's values are stored as its base type's; only its constraints have to be checked.
+    // A domain is stored like its base type, so only its constraints need to be checked.
     if let Some(domain) = domains.domain(new) {
         if domain.constrained {
             return if old.base == new.base {
@@ -50,7 +51,7 @@ pub fn type_change(domains: &impl Domains, old: Option<&TypeName>, new: &TypeNam
         return type_change(domains, Some(&domain.base), new);
     }
     if old.array || new.array {
-        // The server coerces an array element by element, even where the elements would be free.
+        // The server coerces an array element by element, even if the elements are binary-coercible.
         let free =
             old.array == new.array && old.base == new.base && (old.mods == new.mods || new.mods.is_empty());
         return if free { FREE } else { Change::Rewrite };
@@ -90,7 +91,7 @@ fn scalar(old: &TypeName, new: &TypeName) -> Change {
         },
         ("timestamp", "timestamp") | ("timestamptz", "timestamptz") | ("time", "time") | ("timetz", "timetz")
         | ("interval", "interval")
-            // Six digits are all that there are.
+            // Six digits is the maximum precision.
             if longer || new.mods.first() == Some(&6) =>
         {
             FREE
@@ -125,7 +126,7 @@ mod tests {
     use crate::model::Act;
     use crate::read;
 
-    /// The type as the reader reads it.
+    /// Parses a type name.
     fn ty(written: &str) -> TypeName {
         let script = read::script(&format!("CREATE TABLE t (c {written})"));
         match &script.statements[0].act {

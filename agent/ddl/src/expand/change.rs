@@ -1,10 +1,10 @@
-//! Reads what is wanted: a script of ALTER TABLE, as it would be written for a table that nobody uses.
+//! Parses the requested change from a script of ordinary ALTER TABLE statements.
 
 use crate::model::{Act, AlteredKind, Name, Statement, TableAction, TablePart, identifier};
 use crate::read::script;
 use std::collections::BTreeMap;
 
-/// A change of a schema that can be made with two versions side by side.
+/// A schema change that can be made with two concurrent versions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Change {
     pub tables: BTreeMap<Name, TableChange>,
@@ -13,20 +13,21 @@ pub struct Change {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TableChange {
     pub rename: Option<String>,
-    /// By the name that the column has now.
+    /// Keyed by the column's current name.
     pub columns: BTreeMap<String, ColumnChange>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ColumnChange {
     pub rename: Option<String>,
-    /// Another type, with its collation, as SQL.
+    /// The new type and its collation, as SQL.
     pub ty: Option<String>,
-    /// The new value from the old row, and the old value from the new row; `None`: the value itself.
+    /// `up` computes the new value from the old row, and `down` the old value from the new row. `None` copies the
+    /// value.
     pub up: Option<String>,
     pub down: Option<String>,
     pub not_null: Option<bool>,
-    /// `Some(None)`: none.
+    /// `Some(None)` drops the default.
     pub default: Option<Option<String>>,
 }
 
@@ -36,13 +37,13 @@ impl TableChange {
     }
 }
 
-/// Marks the way back in a comment: `-- pgctl:down amount = amount / 100`.
+/// Introduces the reverse conversion in a comment: `-- pgctl:down amount = amount / 100`.
 const DOWN: &str = "pgctl:down";
 
-/// Reads scripts.
+/// Parses scripts, given as pairs of path and text.
 ///
 /// # Errors
-/// Whatever is no change of a column's type or name, each with its file and line.
+/// Returns one message for each unsupported statement, with its file and line, and for each incomplete column change.
 pub fn changes(files: &[(String, String)]) -> Result<Change, Vec<String>> {
     let mut change = Change::default();
     let mut refusals = Vec::new();
@@ -82,7 +83,7 @@ pub fn changes(files: &[(String, String)]) -> Result<Change, Vec<String>> {
 fn take(change: &mut Change, statement: &Statement, comments: &[(usize, String)]) -> Result<(), String> {
     match &statement.act {
         Act::Unread { line, reason } => Err(format!("could not parse the statement (line {line}): {reason}")),
-        // Both versions open and close at once, whatever the script says of transactions.
+        // Ignore the script's transaction control. The rollout defines its own transactions.
         Act::Begin | Act::Commit => Ok(()),
         Act::AlterTable {
             kind: AlteredKind::Table,

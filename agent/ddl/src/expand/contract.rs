@@ -1,4 +1,4 @@
-//! The steps that leave one version, and what shows that the other one is not used.
+//! Generates the contraction steps, which check that one version is unused and then remove it.
 
 use super::facts::{Facts, State, TableFacts, Version};
 use super::open::{alone, removed};
@@ -8,29 +8,30 @@ use super::{Expansion, Shadow, Table, functions, literal, transaction};
 use crate::model::quote;
 use crate::plan::Step;
 
-/// What is left.
+/// The version that remains after contraction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keep {
-    /// The tables become as the new version has them; its views stay.
+    /// Converts the tables to the new version. Its views remain.
     New,
-    /// The new version goes; what was written by it stays, as the old one has it.
+    /// Removes the new version. Rows written through it remain, in the old format.
     Old,
-    /// The views of a version that is contracted go.
+    /// Drops the views of an already contracted version.
     Tables,
 }
 
-/// How a version is contracted.
+/// Options for contracting a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Contraction {
     pub keep: Keep,
-    /// For how long nobody may have used what goes, seconds; `None`: whoever uses it is an operator's business.
+    /// How many seconds the removed version must have been unused. `None` skips the check.
     pub unused_for_s: Option<u64>,
 }
 
-/// The steps. Those that watch come first; from the first table on there is no way back.
+/// Returns the contraction steps. Usage checks come first. Once the first table is converted, the contraction cannot be
+/// undone.
 ///
 /// # Errors
-/// What keeps the version from being contracted.
+/// Returns the reasons why the version cannot be contracted.
 pub fn contract(
     version: &Version,
     facts: &Facts,
@@ -79,7 +80,7 @@ pub fn contract(
                 }
                 left.push((still_there(&as_it_is(table, facts), there), former));
             }
-            // This one was contracted by an attempt that did not come to its end.
+            // An interrupted attempt has already contracted this table.
             (Keep::New, _) if version.state == State::Contracting => {}
             (Keep::New, _) => refusals.push(format!(
                 "{}: the table has changed since the version was opened; check its definition",
@@ -116,7 +117,7 @@ pub fn contract(
         Keep::Old | Keep::Tables => format!("DELETE FROM pgctl.versions WHERE version = {version}"),
     });
     if how.keep != Keep::New {
-        // What others have put there is not ours to drop: then the server says what it is.
+        // No CASCADE: objects that others created in the schema must not be dropped. The server's error names them.
         end.insert(
             end.len() - 1,
             format!("DROP SCHEMA IF EXISTS {}", expansion.schema()),
@@ -126,7 +127,7 @@ pub fn contract(
     Ok(steps)
 }
 
-/// The triggers' functions and the marks of use.
+/// Returns the statements that drop the trigger functions and usage markers.
 pub fn machinery(expansion: &Expansion) -> Vec<String> {
     let mut sql = Vec::new();
     for (number, _) in expansion.tables.iter().enumerate() {
@@ -155,7 +156,8 @@ fn is_as_it_was(table: &Table, facts: &TableFacts) -> bool {
     })
 }
 
-/// Without what was dropped since, by whoever has carried it over: then it is not missed.
+/// Omits indexes and constraints whose replacements no longer exist, for example because the operator migrated them
+/// manually.
 fn still_there(table: &Table, facts: &TableFacts) -> Table {
     let mut table = table.clone();
     let indexes = |name: &String| facts.indexes.iter().any(|index| index.name == *name);
@@ -172,7 +174,8 @@ fn still_there(table: &Table, facts: &TableFacts) -> Table {
     table
 }
 
-/// What has come to hang on the old columns since, and would be lost with them. The views of former versions are told.
+/// Adds an error for each object that has come to depend on the old columns since the expansion and would be dropped
+/// with them. Returns the dependent views of earlier versions.
 fn since(
     table: &Table,
     facts: &TableFacts,
@@ -259,7 +262,8 @@ fn lost(table: &str, what: &str, column: &str) -> String {
     )
 }
 
-/// Triggers whose functions seem to use a name that goes: every write would fail.
+/// Returns an error for each trigger whose function appears to use a renamed column. Such a trigger would make every
+/// write fail.
 fn names_that_break(table: &Table, facts: &TableFacts) -> Vec<String> {
     let mut broken = Vec::new();
     for column in table
@@ -285,8 +289,8 @@ fn names_that_break(table: &Table, facts: &TableFacts) -> Vec<String> {
     broken
 }
 
-/// The table and its views for this transaction alone, the views first as programs lock them. Then once more the question whether
-/// anybody writes by the version that goes: now nobody can come in between.
+/// Returns SQL that locks the views and then the table exclusively, in the order in which applications lock them. It
+/// then checks again that the removed version is unused, because no write can intervene under the lock.
 fn locked(
     expansion: &Expansion,
     table: &Table,
@@ -307,7 +311,7 @@ fn locked(
     sql
 }
 
-/// All of them for this transaction alone.
+/// Lists exclusive locks on the views and the table.
 fn all_alone(table: &Table, views: &[String]) -> Vec<(String, String)> {
     let views = views
         .iter()
@@ -379,11 +383,12 @@ fn keep_new(expansion: &Expansion, table: &Table, former: &[String], unused_for_
     transaction(sql, locks, Vec::new())
 }
 
-/// What would go with the old column.
+/// Returns SQL that moves identity and sequence ownership to the shadow column, so that they survive dropping the old
+/// column.
 fn before(expansion: &Expansion, table: &Table, new_name: &str, shadow: &Shadow) -> Vec<String> {
     let mut sql = Vec::new();
     if shadow.default.is_some() {
-        // From here on the table's own default counts.
+        // From now on, the table's own default applies.
         sql.push(format!(
             "ALTER VIEW {} ALTER COLUMN {} DROP DEFAULT",
             expansion.view(table),
@@ -393,7 +398,7 @@ fn before(expansion: &Expansion, table: &Table, new_name: &str, shadow: &Shadow)
     if let (Some(identity), Some(sequence)) = (&shadow.identity, &shadow.sequence) {
         let (name, column) = (table.sql(), quote(&shadow.name));
         let twin = format!("{}.{}", quote(&table.schema), quote(&identity.twin));
-        // No row is read: the CHECK proves it.
+        // The validated CHECK constraint lets this skip the table scan.
         sql.push(format!("ALTER TABLE {name} ALTER COLUMN {column} SET NOT NULL"));
         sql.push(format!(
             "ALTER TABLE {name} ALTER COLUMN {column} ADD GENERATED {} AS IDENTITY (SEQUENCE NAME {twin} {})",
@@ -417,7 +422,7 @@ fn before(expansion: &Expansion, table: &Table, new_name: &str, shadow: &Shadow)
     sql
 }
 
-/// The new column takes the old one's place.
+/// Returns SQL that gives the shadow column the name and properties of the dropped column.
 fn taken_over(table: &Table, new_name: &str, shadow: &Shadow) -> Vec<String> {
     let (name, column) = (table.sql(), quote(new_name));
     let mut sql = vec![format!(
@@ -425,7 +430,7 @@ fn taken_over(table: &Table, new_name: &str, shadow: &Shadow) -> Vec<String> {
         quote(&shadow.name)
     )];
     if let Some(proof) = &shadow.not_null {
-        // No row is read: the CHECK proves it.
+        // The validated CHECK constraint lets this skip the table scan.
         sql.push(format!("ALTER TABLE {name} ALTER COLUMN {column} SET NOT NULL"));
         sql.push(format!("ALTER TABLE {name} DROP CONSTRAINT {}", quote(proof)));
     }
@@ -455,7 +460,7 @@ fn taken_over(table: &Table, new_name: &str, shadow: &Shadow) -> Vec<String> {
     sql
 }
 
-/// Indexes and constraints take the names of those that went with the old columns.
+/// Returns SQL that gives the replacement indexes and constraints the names of the dropped originals.
 fn hung_over(table: &Table) -> Vec<String> {
     let name = table.sql();
     let mut sql = Vec::new();

@@ -1,22 +1,22 @@
-//! What the server says of tables and versions, for expansions.
+//! The server's description of tables and schema versions, which is the input for planning an expansion.
 
 use super::Expansion;
 use crate::model::{identifier, quote};
 use serde::{Deserialize, Serialize};
 
-/// The question for [`Facts`]: `:tables` stands for an array of texts, `:role` for a text.
+/// The query that returns [`Facts`]. The placeholder `:tables` is a text array, and `:role` is a text value.
 pub const FACTS_SQL: &str = include_str!("facts.sql");
-/// The question for a list of [`Version`]; only where the table `pgctl.versions` is.
+/// The query that returns a list of [`Version`]. It requires the table `pgctl.versions` to exist.
 pub const VERSIONS_SQL: &str = include_str!("versions.sql");
 
-/// What the server says.
+/// The result of `FACTS_SQL`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Facts {
-    /// Such as 150018.
+    /// The value of `server_version_num`, such as 150018.
     pub server_version: u32,
-    /// The role that carries changes out may make schemas in the database.
+    /// Whether the rollout role may create schemas in the database.
     pub may_create: bool,
-    /// It says which partitions tables have; agents of older versions do not.
+    /// Whether `tables` includes partitions. Older agents do not report them.
     #[serde(default)]
     pub knows_partitions: bool,
     pub schemas: Vec<String>,
@@ -25,34 +25,34 @@ pub struct Facts {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct TableFacts {
-    /// As it was asked for.
+    /// The table name as given in the request.
     pub written: String,
     pub schema: String,
     pub name: String,
     /// `pg_class.relkind`.
     pub kind: String,
-    /// The role that carries changes out has its owner's rights.
+    /// Whether the rollout role has the privileges of the table's owner.
     pub owned: bool,
-    /// It is a partition, or inherits, or is inherited from.
+    /// Whether the table is a partition, or an inheritance parent or child.
     pub related: bool,
     #[serde(default)]
     pub partition: bool,
-    /// Of a partition that comes with the table that it is a part of: that table's schema and name. It was not asked for by its own.
+    /// The schema and name of the requested partitioned table, if this entry is included only as one of its partitions.
     #[serde(default)]
     pub root: Option<(String, String)>,
-    /// The columns by which it is partitioned, also those in expressions.
+    /// The partition key columns, including those used in key expressions.
     #[serde(default)]
     pub partition_key: Vec<String>,
     pub row_security: bool,
     pub forced_row_security: bool,
-    /// It has a primary key.
+    /// Whether the table has a primary key.
     pub keyed: bool,
-    /// Those that publish all of its columns, also ones that are added.
+    /// The publications that publish all columns of the table, including columns added later.
     pub publications: Vec<String>,
     pub grants: Vec<Grant>,
     pub columns: Vec<ColumnFacts>,
     pub indexes: Vec<IndexFacts>,
-    /// CHECKs and foreign keys.
+    /// CHECK and foreign key constraints.
     pub constraints: Vec<ConstraintFacts>,
     pub referenced_by: Vec<Reference>,
     pub dependents: Vec<Dependent>,
@@ -72,16 +72,16 @@ pub struct ColumnFacts {
     pub default: Option<String>,
     pub comment: Option<String>,
     pub statistics: Option<i32>,
-    /// A sequence that it owns, as SQL.
+    /// The SQL name of the sequence that the column owns.
     pub sequence: Option<String>,
-    /// Of an identity column, as SQL.
+    /// The sequence options of an identity column, as SQL.
     pub sequence_options: Option<String>,
     pub grants: Vec<Grant>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// As SQL.
+    /// The grantee, as SQL.
     pub to: String,
     pub privilege: String,
     pub grantable: bool,
@@ -93,7 +93,7 @@ pub struct IndexFacts {
     pub unique: bool,
     pub primary: bool,
     pub exclusion: bool,
-    /// The index of the partitioned table above that it is a part of: its schema and name.
+    /// The schema and name of the partitioned index to which this index is attached.
     #[serde(default)]
     pub above: Option<(String, String)>,
     pub valid: bool,
@@ -101,24 +101,24 @@ pub struct IndexFacts {
     pub constraint: Option<String>,
     pub deferrable: bool,
     pub deferred: bool,
-    /// From USING on.
+    /// The index definition from USING onward.
     pub definition: String,
-    /// Every column that it uses, by number.
+    /// The attribute numbers of all columns that the index uses.
     pub columns: Option<Vec<i32>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct ConstraintFacts {
     pub name: String,
-    /// `c` or `f`.
+    /// `c` for CHECK or `f` for a foreign key.
     pub kind: String,
     pub definition: String,
     pub columns: Option<Vec<i32>>,
     pub validated: bool,
-    /// It comes from the table above.
+    /// Whether the constraint is inherited from the parent table.
     #[serde(default)]
     pub inherited: bool,
-    /// The table that a foreign key points at, as SQL.
+    /// The SQL name of the table that a foreign key references.
     pub parent: Option<String>,
 }
 
@@ -129,64 +129,66 @@ pub struct Reference {
     pub columns: Vec<i32>,
 }
 
-/// Something that uses a column and does not follow it: a view, a policy, a trigger, a function, statistics.
+/// An object that depends on a column and cannot be moved to the shadow column: a view, policy, trigger, function or
+/// statistics object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Dependent {
     pub column: i32,
-    /// As the server describes it.
+    /// The server's description of the object.
     pub what: String,
-    /// Of a view.
+    /// Set, together with `view`, if the object is a view.
     pub view_schema: Option<String>,
     pub view: Option<String>,
-    /// Of a publication that names the column in its list or its filter.
+    /// Set if the object is a publication whose column list or row filter uses the column.
     #[serde(default)]
     pub publication: Option<String>,
 }
 
-/// A trigger that is on.
+/// An enabled trigger.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct TriggerFacts {
     pub name: String,
-    /// It comes from the table above.
+    /// Whether the trigger is inherited from the parent table.
     #[serde(default)]
     pub inherited: bool,
-    /// It fires at an update of any column.
+    /// Whether the trigger fires on an update of any column.
     pub at_any_update: bool,
-    /// Its function's text.
+    /// The source text of the trigger function.
     pub source: String,
 }
 
-/// A version of the schema beside the tables themselves.
+/// A schema version created by an expansion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
-    /// The schema that holds its views.
+    /// The schema that holds the version's views.
     pub version: String,
     pub state: State,
     pub begun_unix: i64,
-    /// When it came to this state.
+    /// The time of the last state change.
     pub changed_unix: i64,
-    /// When a row was last written by a program that knows the old version; by one that knows the new one. Seconds.
+    /// The time of the last write through the old version, in Unix seconds. The next field is the same for the new
+    /// version.
     pub old_written_unix: Option<i64>,
     pub new_written_unix: Option<i64>,
     pub expansion: Expansion,
 }
 
-/// How far a version is.
+/// The lifecycle state of a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum State {
-    /// Its columns are being filled.
+    /// The shadow columns are being backfilled.
     Expanding,
-    /// Old and new programs work side by side.
+    /// The old and the new application can run concurrently.
     Open,
-    /// Some of its tables have only one version left.
+    /// Some tables have already been converted to the new version.
     Contracting,
-    /// The tables are as the new version has them; its views are still there.
+    /// All tables are converted to the new version. The views still exist.
     Contracted,
 }
 
 impl State {
-    /// As it is written in the database.
+    /// Returns the value that is stored in `pgctl.versions`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -199,7 +201,7 @@ impl State {
 }
 
 impl Facts {
-    /// The partitions of a table, parents before their parts.
+    /// Returns the partitions of a table, parents first.
     pub fn partitions_of<'a>(
         &'a self,
         schema: &'a str,
@@ -215,7 +217,7 @@ impl Facts {
 }
 
 impl TriggerFacts {
-    /// Whether its function has such a word in it.
+    /// Returns whether the trigger function's source contains this identifier.
     #[must_use]
     pub fn names(&self, word: &str) -> bool {
         self.source
@@ -225,7 +227,7 @@ impl TriggerFacts {
 }
 
 impl Dependent {
-    /// What it is, for people.
+    /// Returns a description for use in messages.
     #[must_use]
     pub fn described(&self) -> String {
         match (&self.view_schema, &self.view) {
@@ -244,13 +246,13 @@ impl TableFacts {
         self.columns.iter().find(|column| column.name == name)
     }
 
-    /// As SQL, with its schema.
+    /// Returns the quoted, schema-qualified name.
     #[must_use]
     pub fn sql(&self) -> String {
         format!("{}.{}", quote(&self.schema), quote(&self.name))
     }
 
-    /// It is the kind of table that has partitions.
+    /// Returns whether this is a partitioned table.
     #[must_use]
     pub fn partitioned(&self) -> bool {
         self.kind == "p"

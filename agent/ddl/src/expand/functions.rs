@@ -1,17 +1,21 @@
-//! The triggers' functions.
+//! Generates the trigger functions that keep old and shadow columns in sync.
 //!
-//! While the new columns are filled there is one, which fires last and computes every one of them from the old row. Once the
-//! version is open there are two. The first one fires before all triggers of the table's own: what was written to the new column
-//! is brought back to the old one, so that those triggers, and checks, see what they know. The last one fires after them: what was
-//! written to the old column, by a program or by such a trigger, is brought to the new one. Neither makes the other fire, for
-//! both only change the row that is about to be written.
+//! During the backfill there is one trigger. It fires last and computes every shadow column from the old row. Once the
+//! version is open, there are two:
 //!
-//! Values are compared as they are stored: 1.0 and 1.00 are equal and not the same.
+//! * The first fires before the table's own triggers. It copies writes from the new column to the old one, so that
+//!   those triggers and CHECK constraints see the column that they expect.
+//! * The last fires after them. It copies writes to the old column, whether by the application or by a trigger, to the
+//!   new one.
+//!
+//! Neither fires the other, because both only modify the row that is about to be written.
+//!
+//! Values are compared by their stored representation, so 1.0 differs from 1.00.
 
 use super::{Column, Expansion, SETTINGS, Shadow, Table, literal};
 use crate::model::quote;
 
-/// How the two triggers of a version are called: names decide who fires first.
+/// Returns the names of a version's first and last trigger. PostgreSQL fires triggers in name order.
 pub fn triggers(expansion: &Expansion) -> (String, String) {
     let version = &expansion.version;
     (
@@ -20,12 +24,13 @@ pub fn triggers(expansion: &Expansion) -> (String, String) {
     )
 }
 
-/// A function's name as SQL; `which` is `first` or `last`.
+/// Returns the SQL name of a trigger function. `which` is `first` or `last`.
 pub fn name(expansion: &Expansion, number: usize, which: &str) -> String {
     format!("{}.pgctl_{which}_{number}", expansion.schema())
 }
 
-/// Notes the second in a sequence, at most once in each: that costs no lock and survives whatever the database survives.
+/// Returns SQL for a function that stores the current time in a sequence, at most once per second. A sequence needs no
+/// row lock and is stored with the database.
 pub fn note(expansion: &Expansion) -> String {
     format!(
         "CREATE FUNCTION {}.pgctl_note(marker pg_catalog.regclass) RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, \
@@ -35,7 +40,7 @@ pub fn note(expansion: &Expansion) -> String {
     )
 }
 
-/// While the new columns are filled: whatever is written, they follow.
+/// Returns the trigger function for the backfill, which recomputes the shadow columns on every write.
 pub fn filling(expansion: &Expansion, table: &Table, number: usize) -> String {
     let lines: Vec<String> = table
         .shadows()
@@ -44,7 +49,7 @@ pub fn filling(expansion: &Expansion, table: &Table, number: usize) -> String {
     function(expansion, &name(expansion, number, "last"), "", &lines.join("\n"))
 }
 
-/// What new programs write is brought to the old columns.
+/// Returns the trigger function that copies writes by the new application to the old columns.
 pub fn first(expansion: &Expansion, table: &Table, number: usize) -> String {
     let mut lines = Vec::new();
     let mut declared = "  used boolean := false;".to_owned();
@@ -53,7 +58,7 @@ pub fn first(expansion: &Expansion, table: &Table, number: usize) -> String {
         let down = down(table, column, shadow);
         let mut take = format!("NEW.{old} := {down};");
         if table.partitioned {
-            // A row that an update moves to another partition is inserted there, with both values as they should be.
+            // An update that moves a row to another partition inserts it there with both values already correct.
             declared.push_str(&format!("\n  there_{at} {}.{new}%TYPE;", table.sql()));
             take = format!(
                 "there_{at} := {}; IF NEW.{old} IS NOT DISTINCT FROM NULL OR record_image_ne(ROW(NEW.{new}), ROW(there_{at})) THEN \
@@ -77,7 +82,7 @@ pub fn first(expansion: &Expansion, table: &Table, number: usize) -> String {
     )
 }
 
-/// What old programs, and triggers that know the old columns, write is brought to the new ones.
+/// Returns the trigger function that copies writes by the old application and its triggers to the shadow columns.
 pub fn last(expansion: &Expansion, table: &Table, number: usize) -> String {
     let mut lines = Vec::new();
     let mut declared = "  used boolean := false;".to_owned();
@@ -85,7 +90,8 @@ pub fn last(expansion: &Expansion, table: &Table, number: usize) -> String {
         let (old, new) = (quote(&column.name), quote(&shadow.name));
         let (up, down) = (up(table, column, shadow), down(table, column, shadow));
         declared.push_str(&format!("\n  back_{at} {}.{old}%TYPE;", table.sql()));
-        // Both were given: the first trigger has done it, unless a trigger in between has changed the old column since.
+        // If both columns were written, the first trigger has already synchronized them, unless a later trigger changed
+        // the old column.
         let both = format!(
             "back_{at} := {down};\n      IF record_image_ne(ROW(NEW.{old}), ROW(back_{at})) THEN NEW.{new} := {up}; END IF;"
         );
@@ -106,19 +112,20 @@ pub fn last(expansion: &Expansion, table: &Table, number: usize) -> String {
     )
 }
 
-/// The new value from the old row, where the row is called NEW.
+/// Returns the expression that computes the new value from the old column of `NEW`.
 fn up(table: &Table, column: &Column, shadow: &Shadow) -> String {
     let value = format!("NEW.{}", quote(&column.name));
     computed(table.name.as_str(), &column.name, &value, shadow.up.as_deref())
 }
 
-/// The old value from the new row.
+/// Returns the expression that computes the old value from the shadow column of `NEW`.
 fn down(table: &Table, column: &Column, shadow: &Shadow) -> String {
     let value = format!("NEW.{}", quote(&shadow.name));
     computed(&table.new_name, &column.new_name, &value, shadow.down.as_deref())
 }
 
-/// An expression over one column, which `value` is.
+/// Returns SQL that evaluates `expression` with `table.column` bound to `value`, or `value` itself if there is no
+/// expression.
 pub fn computed(table: &str, column: &str, value: &str, expression: Option<&str>) -> String {
     match expression {
         None => value.to_owned(),

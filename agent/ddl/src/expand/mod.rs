@@ -1,22 +1,21 @@
-//! A column's type or name is changed with the old and the new program side by side: from a script to the steps that open the
-//! new version, and to those that leave only one.
+//! Plans expand and contract: changing a column's type or name while the old and the new application run concurrently.
+//! Expansion opens the new schema version, and contraction leaves only one version.
 //!
-//! Beside a column whose type changes stands a shadow column with the new one. Two triggers keep them equal, and tell who
-//! wrote by what was changed, not by whose session it is: so a pooler may mix both programs' transactions, and functions with
-//! a fixed search path work. The new version is a schema of views; the old one is the tables themselves.
+//! A column whose type changes gets a shadow column of the new type. Two triggers keep the pair in sync. They determine
+//! the writer's version from which column changed, not from the session. A pooler may therefore mix transactions of
+//! both applications, and functions with a fixed search path work. The new version is a schema of views. The old
+//! version is the tables themselves.
 //!
-//! | file | does |
-//! |---|---|
-//! | `change` | reads what is wanted |
-//! | `facts` | what the server says of tables and versions |
-//! | `survey` | what is wanted and what there is: what has to be carried over, and what cannot be |
-//! | `partitions` | what the partitions of a table share with it, and what they have of their own |
-//! | `words` | an expression with other names for its columns |
-//! | `functions` | the triggers' functions |
-//! | `views` | the views of a version, with their defaults and rights |
-//! | `open` | the steps that open a version |
-//! | `contract` | the steps that leave one version |
-//! | `usage` | what shows that a version is not used |
+//! * `change` parses the requested change.
+//! * `facts` queries the server for tables and versions.
+//! * `survey` determines which objects must be migrated and which block the change.
+//! * `partitions` separates inherited objects from those local to a partition.
+//! * `words` renames columns in expressions.
+//! * `functions` generates the trigger functions.
+//! * `views` generates a version's views, with defaults and privileges.
+//! * `open` generates the steps that open a version.
+//! * `contract` generates the steps that leave one version.
+//! * `usage` generates the checks that a version is unused.
 
 mod change;
 mod contract;
@@ -40,12 +39,12 @@ use crate::plan::{Class, Step};
 pub(crate) use pg_quote::literal;
 use serde::{Deserialize, Serialize};
 
-/// What stands beside the tables while two versions are open. It is kept in the database.
+/// Describes the objects that exist while two versions are open. It is stored in the database.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expansion {
     /// The schema that holds the views.
     pub version: String,
-    /// Such as 150018.
+    /// The value of `server_version_num`, such as 150018.
     pub server_version: u32,
     pub tables: Vec<Table>,
 }
@@ -55,9 +54,9 @@ pub struct Expansion {
 pub struct Table {
     pub schema: String,
     pub name: String,
-    /// Its name in the new version.
+    /// The table's name in the new version.
     pub new_name: String,
-    /// It has, or may have, partitions. Those that it has, as SQL, parents before their parts.
+    /// Whether the table is partitioned. `partitions` lists the current partitions as SQL names, parents first.
     #[serde(default)]
     pub partitioned: bool,
     #[serde(default)]
@@ -78,79 +77,80 @@ pub struct Column {
     pub shadow: Option<Shadow>,
 }
 
-/// The column that becomes the column.
+/// A shadow column, which has the new type and replaces the original column on contraction.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shadow {
     pub name: String,
     pub ty: String,
     pub old_ty: String,
-    /// From the old row; `None`: the value itself.
+    /// The expression that computes the new value from the old row. `None` copies the value.
     pub up: Option<String>,
-    /// From the new row; `None`: the value itself.
+    /// The expression that computes the old value from the new row. `None` copies the value.
     pub down: Option<String>,
     pub default: Option<String>,
-    /// The CHECK that proves that it is never NULL.
+    /// The name of the CHECK constraint that proves that the column is never NULL.
     pub not_null: Option<String>,
-    /// Owned by the column, as SQL.
+    /// The SQL name of the sequence that the original column owns.
     pub sequence: Option<String>,
     pub identity: Option<Identity>,
     pub comment: Option<String>,
     pub statistics: Option<i32>,
 }
 
-/// What makes an identity column of the shadow column.
+/// The information needed to make the shadow column an identity column.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// ALWAYS or BY DEFAULT.
     pub generated: String,
-    /// The sequence's name without its schema, and the one that it has until the old one is gone.
+    /// The unqualified name of the identity sequence. Its replacement is named `twin` until the old sequence is
+    /// dropped.
     pub sequence: String,
     pub twin: String,
     pub options: String,
 }
 
-/// An index, and the one that takes its place.
+/// An index and its replacement on the shadow columns, which is named `twin`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
     pub name: String,
     pub twin: String,
     pub unique: bool,
-    /// From USING on, with the shadow columns in it.
+    /// The replacement's definition from USING onward, in terms of the shadow columns.
     pub definition: String,
-    /// The constraint that it carries.
+    /// The constraint that the index enforces.
     pub key: Option<Key>,
-    /// Of a partitioned table: the partitions' indexes that it consists of, parents before their parts.
+    /// For a partitioned table, the indexes of the partitions, parents first.
     #[serde(default)]
     pub parts: Vec<IndexPart>,
 }
 
-/// A partition's index, and the one that takes its place.
+/// A partition's index and its replacement.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IndexPart {
-    /// The partition, as SQL.
+    /// The SQL name of the partition.
     pub table: String,
-    /// The partition has rows, and no partitions of its own.
+    /// Whether this is a leaf partition, which stores rows.
     pub leaf: bool,
     pub name: String,
-    /// As SQL, and without its schema.
+    /// The qualified SQL name of the replacement. `twin_name` is its unqualified name.
     pub twin: String,
     pub twin_name: String,
-    /// The twin of the index above, as SQL.
+    /// The SQL name of the parent index's replacement.
     pub above: String,
-    /// From USING on, with the shadow columns in it.
+    /// The replacement's definition from USING onward, in terms of the shadow columns.
     pub definition: String,
 }
 
-/// A PRIMARY KEY or a UNIQUE.
+/// A PRIMARY KEY or UNIQUE constraint.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Key {
     pub name: String,
     pub kind: String,
-    /// Whether its check can be put off to the end of a transaction, as SQL.
+    /// The constraint's DEFERRABLE clause, as SQL.
     pub put_off: String,
 }
 
-/// A CHECK or a foreign key, and the one that takes its place.
+/// A CHECK or foreign key constraint and its replacement, which is named `twin`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Constraint {
     pub name: String,
@@ -161,13 +161,13 @@ pub struct Constraint {
 }
 
 impl Table {
-    /// As SQL, with its schema.
+    /// Returns the quoted, schema-qualified name.
     #[must_use]
     pub fn sql(&self) -> String {
         format!("{}.{}", quote(&self.schema), quote(&self.name))
     }
 
-    /// The columns that have a shadow.
+    /// Returns the columns that have a shadow column.
     pub fn shadows(&self) -> impl Iterator<Item = (&Column, &Shadow)> {
         self.columns
             .iter()
@@ -181,26 +181,28 @@ impl Table {
 }
 
 impl Expansion {
-    /// The version's schema as SQL.
+    /// Returns the quoted name of the version's schema.
     #[must_use]
     pub fn schema(&self) -> String {
         quote(&self.version)
     }
 
-    /// A table's view as SQL.
+    /// Returns the quoted, schema-qualified name of a table's view.
     #[must_use]
     pub fn view(&self, table: &Table) -> String {
         format!("{}.{}", self.schema(), quote(&table.new_name))
     }
 
-    /// The sequence that holds the second at which the old, or the new, version was last written by.
+    /// Returns the name of the sequence that stores the time, in seconds, of the last write through the `"old"` or
+    /// `"new"` version.
     #[must_use]
     pub(crate) fn marker(&self, which: &str) -> String {
         format!("{}.pgctl_{which}_use", self.schema())
     }
 }
 
-/// What conversions must not depend on. Names in expressions are qualified, or the server's own.
+/// Settings that are pinned so that conversions do not depend on the session. Names in expressions must be qualified or
+/// built in.
 pub(crate) const SETTINGS: [(&str, &str); 5] = [
     ("search_path", "pg_catalog, pg_temp"),
     ("timezone", "'UTC'"),
@@ -209,7 +211,7 @@ pub(crate) const SETTINGS: [(&str, &str); 5] = [
     ("extra_float_digits", "1"),
 ];
 
-/// A transaction with conversions in it.
+/// Builds a transactional step that runs with the pinned `SETTINGS`.
 fn transaction(sql: Vec<String>, locks: Vec<(String, String)>, undo: Vec<String>) -> Step {
     let mut step = bare(sql, Class::Transaction);
     let pinned = SETTINGS
@@ -240,5 +242,5 @@ fn bare(sql: Vec<String>, class: Class) -> Step {
     }
 }
 
-/// Where nothing need be done to take a step back.
+/// The undo statement of a step that needs no undo.
 const NOTHING: &str = "SELECT 1";

@@ -1,4 +1,4 @@
-//! The steps that open a version: nothing of the old one changes, and each can be taken back.
+//! Generates the steps that open a new schema version. They leave the old version unchanged, and each can be undone.
 
 use super::contract::machinery;
 use super::functions::{self, computed, filling, first, last};
@@ -6,10 +6,10 @@ use super::{Expansion, Index, IndexPart, NOTHING, Table, bare, literal, transact
 use crate::model::quote;
 use crate::plan::{Class, Step};
 
-/// The steps that open a version.
+/// Returns the steps that open a version.
 ///
 /// # Errors
-/// The version cannot be written down.
+/// Fails if the expansion cannot be serialized.
 pub fn steps(expansion: &Expansion) -> Result<Vec<Step>, serde_json::Error> {
     let mut steps = vec![register(expansion)?];
     for (number, table) in expansion.tables.iter().enumerate() {
@@ -49,7 +49,7 @@ pub fn steps(expansion: &Expansion) -> Result<Vec<Step>, serde_json::Error> {
     Ok(steps)
 }
 
-/// Makes the version known.
+/// Creates the version's schema and records the version in `pgctl.versions`.
 fn register(expansion: &Expansion) -> Result<Step, serde_json::Error> {
     let schema = expansion.schema();
     let version = literal(&expansion.version);
@@ -68,7 +68,7 @@ fn register(expansion: &Expansion) -> Result<Step, serde_json::Error> {
     Ok(transaction(sql, Vec::new(), undo))
 }
 
-/// Adds the new columns, and the trigger that keeps them up from here on.
+/// Adds the shadow columns and the trigger that maintains them.
 fn shadow(expansion: &Expansion, table: &Table, number: usize) -> Step {
     let name = table.sql();
     let (_, trigger) = functions::triggers(expansion);
@@ -94,9 +94,10 @@ fn shadow(expansion: &Expansion, table: &Table, number: usize) -> Step {
             &format!("it.{new}"),
             shadow.down.as_deref(),
         );
-        // Nothing is carried out: the server only says whether it could be. Later it would say so to the programs.
+        // EXPLAIN checks the conversion without running it. Otherwise an invalid conversion would fail in the
+        // application's writes.
         sql.push(format!("EXPLAIN UPDATE {name} AS it SET {new} = {up}"));
-        // Numbers of an identity column come back by themselves, and the server lets no statement say so.
+        // Identity values need no reverse conversion, and the server rejects an UPDATE of an identity column.
         if shadow.identity.is_none() {
             sql.push(format!("EXPLAIN UPDATE {name} AS it SET {old} = {down}"));
         }
@@ -106,7 +107,7 @@ fn shadow(expansion: &Expansion, table: &Table, number: usize) -> Step {
         "CREATE TRIGGER {trigger} BEFORE INSERT OR UPDATE ON {name} FOR EACH ROW EXECUTE FUNCTION {}()",
         functions::name(expansion, number, "last")
     ));
-    // Rows that a subscription applies are rows like others.
+    // The trigger must also fire for rows applied by a subscription.
     sql.push(format!("ALTER TABLE {name} ENABLE ALWAYS TRIGGER {trigger}"));
     if table.partitioned {
         sql.extend(table.indexes.iter().flat_map(|index| without_parts(table, index)));
@@ -116,7 +117,7 @@ fn shadow(expansion: &Expansion, table: &Table, number: usize) -> Step {
     transaction(sql, alone(table), undo)
 }
 
-/// The statement that removes a table's new columns, with all that is built on them.
+/// Returns the statement that drops a table's shadow columns, with their indexes and constraints.
 pub fn removed(table: &Table) -> String {
     let dropped: Vec<String> = table
         .shadows()
@@ -129,7 +130,7 @@ pub fn alone(table: &Table) -> Vec<(String, String)> {
     with_partitions(table, "AccessExclusiveLock")
 }
 
-/// A lock on a table is one on each of its partitions.
+/// Lists a lock on the table and on each of its partitions.
 fn with_partitions(table: &Table, mode: &str) -> Vec<(String, String)> {
     std::iter::once(table.sql())
         .chain(table.partitions.iter().cloned())
@@ -137,7 +138,7 @@ fn with_partitions(table: &Table, mode: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// The trigger computes the value, whatever is written.
+/// Builds the backfill step. The assigned NULL is irrelevant, because the trigger computes the value.
 fn fill(table: &Table) -> Step {
     let name = table.sql();
     let set: Vec<String> = table
@@ -178,7 +179,8 @@ fn index_step(table: &str, twin: &str, unique: bool, definition: &str, if_exists
     )
 }
 
-/// A partition that nobody has planned for would have no part of the new indexes. At this moment nothing is lost yet.
+/// Returns SQL that fails if the partitions have changed since planning, because an unplanned partition would lack the
+/// new indexes. Failing this early loses no work.
 fn partitions_as_planned(table: &Table) -> String {
     let name = table.sql();
     let planned: Vec<String> = table.partitions.iter().map(|it| literal(it)).collect();
@@ -195,9 +197,11 @@ fn partitions_as_planned(table: &Table) -> String {
     ))
 }
 
-/// No server builds the index of a partitioned table CONCURRENTLY: first there is an empty one, which is not valid, then each
-/// partition's is built, and becomes a part of it. With the last one it is valid. The empty one is there from the beginning, so that
-/// partitions that are made meanwhile come with their part.
+/// Returns SQL that creates the empty, invalid parent indexes of a partitioned table.
+///
+/// PostgreSQL cannot build a partitioned index CONCURRENTLY. Each partition's index is therefore built separately and
+/// attached, and the parent becomes valid with the last one. The parent is created first so that partitions added in
+/// the meantime get their index automatically.
 fn without_parts(table: &Table, index: &Index) -> Vec<String> {
     let kind = if index.unique { "UNIQUE INDEX" } else { "INDEX" };
     let empty = |twin: &str, on: &str, definition: &str| {
@@ -223,7 +227,8 @@ fn parts(table: &Table, index: &Index) -> Vec<Step> {
     if leaves.is_empty() {
         return steps;
     }
-    // The server wants each of the new indexes for itself, and every query of a partition has all of its indexes in hand.
+    // Attaching locks each new index exclusively, which conflicts with queries because they lock all indexes of a
+    // partition.
     let locks = leaves
         .iter()
         .map(|part| (part.twin.clone(), "AccessExclusiveLock".to_owned()));
@@ -231,7 +236,7 @@ fn parts(table: &Table, index: &Index) -> Vec<Step> {
         .iter()
         .map(|part| format!("[{}, {}]", literal(&part.above), literal(&part.twin)))
         .collect();
-    // A partition that was dropped or detached meanwhile is not missed.
+    // Skip partitions that have been dropped or detached in the meantime.
     let attached = pg_quote::do_block(&format!(
         "DECLARE it text[]; BEGIN FOREACH it SLICE 1 IN ARRAY ARRAY[{}] LOOP \
          IF EXISTS (SELECT FROM pg_catalog.pg_index i JOIN pg_catalog.pg_inherits p ON p.inhrelid = i.indrelid \
@@ -239,7 +244,7 @@ fn parts(table: &Table, index: &Index) -> Vec<Step> {
          EXECUTE pg_catalog.format('ALTER INDEX %s ATTACH PARTITION %s', it[1], it[2]); END IF; END LOOP; END",
         pairs.join(", ")
     ));
-    // What is a part of it goes with it.
+    // Dropping the parent index also drops the attached indexes.
     let undo = format!(
         "DROP INDEX IF EXISTS {}.{}",
         quote(&table.schema),
@@ -249,7 +254,7 @@ fn parts(table: &Table, index: &Index) -> Vec<Step> {
     steps
 }
 
-/// The new version is not opened while a new index of a partitioned table lacks a part.
+/// Returns SQL that fails if a new partitioned index is invalid because a partition lacks its index.
 fn whole(table: &Table) -> Option<String> {
     let twins: Vec<String> = table
         .indexes
@@ -267,7 +272,8 @@ fn whole(table: &Table) -> Option<String> {
     })
 }
 
-/// Those that the old columns have, not valid at first, and each read through in a step of its own.
+/// Returns steps that add the old columns' constraints to the shadow columns as NOT VALID, and validate each in a
+/// separate step.
 fn constraints(table: &Table) -> Vec<Step> {
     let name = table.sql();
     let not_null = table.shadows().filter_map(|(_, shadow)| {
@@ -289,7 +295,7 @@ fn constraints(table: &Table) -> Vec<Step> {
     });
     let mut steps = Vec::new();
     for (constraint, definition, parent, validated) in not_null.chain(carried) {
-        // A foreign key stops writes to both tables for a moment, a CHECK reads of its own.
+        // Adding a foreign key briefly blocks writes to both tables. Adding a CHECK also blocks reads of its table.
         let locks = match &parent {
             Some(parent) => vec![
                 (name.clone(), "ShareRowExclusiveLock".to_owned()),
@@ -318,7 +324,7 @@ fn analyze(table: &Table) -> Step {
     patient(format!("ANALYZE {} ({})", table.sql(), columns.join(", ")))
 }
 
-/// Every row has the value that it should have: whoever was filled, and whoever came meanwhile.
+/// Builds a step that checks that every row, backfilled or written since, has the correct shadow value.
 fn verify(table: &Table) -> Step {
     let name = table.sql();
     let differ: Vec<String> = table
@@ -344,13 +350,13 @@ fn verify(table: &Table) -> Step {
     )))
 }
 
-/// Reads, and stops nobody.
+/// Builds a step that blocks no other session and needs no undo.
 fn patient(sql: String) -> Step {
     transaction(vec![sql], Vec::new(), vec![NOTHING.to_owned()])
 }
 
-/// From here on the new version can be written to. Whoever writes the table is let finish before, so that nobody still has the
-/// function in hand that only knows one direction.
+/// Builds the step that makes the new version writable. Its lock waits for running writers, so that none still uses the
+/// one-way backfill function.
 fn open(expansion: &Expansion, table: &Table, number: usize) -> Step {
     let name = table.sql();
     let (trigger, _) = functions::triggers(expansion);
@@ -366,7 +372,7 @@ fn open(expansion: &Expansion, table: &Table, number: usize) -> Step {
         ));
         sql.push(format!("ALTER TABLE {name} ENABLE ALWAYS TRIGGER {trigger}"));
         sql.push(last(expansion, table, number));
-        // Behind the triggers, whose lock keeps partitions from coming in between.
+        // Check after creating the trigger, whose lock prevents new partitions from being added.
         sql.extend(whole(table));
         undo.push(format!("DROP TRIGGER {trigger} ON {name}"));
         undo.push(filling(expansion, table, number));

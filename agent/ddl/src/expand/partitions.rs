@@ -1,4 +1,5 @@
-//! Partitions: what they share with the table that they are parts of is carried over with it; what they have of their own is named.
+//! Handles partitioned tables. Objects that partitions inherit are migrated with the parent, and partition-local
+//! objects are reported as blockers.
 
 use super::facts::{Facts, IndexFacts, TableFacts};
 use super::survey::{Surveyor, free};
@@ -8,7 +9,8 @@ use crate::model::quote;
 use std::collections::BTreeMap;
 
 impl Surveyor<'_> {
-    /// What keeps the types of a partitioned table's columns from being changed, and the partitions' parts of its indexes.
+    /// Reports anything that blocks a type change on a partitioned table, and plans the replacement index of each
+    /// partition.
     pub(super) fn partitions(&mut self, table: &mut Table) {
         let (facts, root) = (self.facts, self.table);
         if !facts.knows_partitions {
@@ -95,7 +97,7 @@ impl Surveyor<'_> {
         ));
     }
 
-    /// What cannot be carried over for a table with partitions, and could for one that stands alone.
+    /// Rejects objects that can be migrated on a regular table but not on a partitioned one.
     fn of_whole(&mut self, table: &Table) {
         let keys: Vec<String> = table
             .indexes
@@ -130,7 +132,8 @@ impl Surveyor<'_> {
     }
 }
 
-/// What a partition has of its own on columns whose types change, with the column: it would be lost with it.
+/// Returns the partition-local objects that depend on a changing column, each with the column name. They would be
+/// dropped with the old column.
 pub fn of_its_own(
     partition: &TableFacts,
     root: &TableFacts,
@@ -183,7 +186,8 @@ pub fn of_its_own(
     found
 }
 
-/// A table of an expansion with the partitions that it has now, and the names of their indexes: some were made since.
+/// Returns `table` updated with its current partitions and their index names, because partitions may have been added
+/// since the expansion.
 pub fn as_it_is(table: &Table, facts: &Facts) -> Table {
     let mut table = table.clone();
     let partitions: Vec<&TableFacts> = facts.partitions_of(&table.schema, &table.name).collect();

@@ -1,4 +1,4 @@
-//! What is wanted, held against what there is.
+//! Validates a requested change against the actual schema, and determines which objects must be migrated.
 
 use super::change::{Change, ColumnChange, TableChange};
 use super::facts::{ColumnFacts, ConstraintFacts, Facts, IndexFacts, State, TableFacts, Version};
@@ -7,32 +7,32 @@ use super::{Column, Constraint, Expansion, Identity, Index, Key, Shadow, Table, 
 use crate::model::{Name, identifier, quote};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The longest name that a version may have, bytes: it is part of other names.
+/// The maximum length of a version name in bytes. It is limited because other names contain it.
 const VERSION_MAX: usize = 40;
-/// How shadow columns, and what is built on them, are named until they take the place of what they are for.
+/// The name prefix of shadow columns, indexes and constraints until they replace the originals.
 const PREFIX: &str = "pgctl_new_";
 
-/// What an operator takes upon himself.
+/// Risks that the operator has explicitly accepted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Permits {
-    /// Subscribers have the shadow columns already, or follow no column that they lack.
+    /// Subscribers already have the shadow columns, or do not replicate columns that they lack.
     pub published: bool,
-    /// A NULL that a new program inserts into a column with a default becomes that default.
+    /// A NULL that the new application inserts into a column with a default is replaced by that default.
     pub null_becomes_default: bool,
 }
 
-/// What an expansion has to do.
+/// An expansion that passed validation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Survey {
     pub expansion: Expansion,
-    /// What an operator should know before.
+    /// Caveats to show to the operator before the rollout.
     pub notes: Vec<String>,
 }
 
-/// Finds out what has to be carried over.
+/// Validates `change` and describes the expansion that implements it.
 ///
 /// # Errors
-/// Whatever cannot be, by its name, and what to do about it.
+/// Returns one message for each object that cannot be migrated, with a remedy.
 pub fn survey(
     version: &str,
     change: &Change,
@@ -279,7 +279,7 @@ impl Surveyor<'_> {
         }
         let identity = self.identity(column, change);
         let default = match (&change.default, &column.default) {
-            // The new program gets its numbers from the same sequence.
+            // The new application draws values from the same sequence.
             _ if identity.is_some() => column
                 .sequence
                 .as_ref()
@@ -327,7 +327,7 @@ impl Surveyor<'_> {
             sequence: column.sequence.clone(),
             identity,
             comment: column.comment.clone(),
-            // -1, or nothing from PostgreSQL 17 on: the server's own.
+            // The default statistics target is -1, or NULL from PostgreSQL 17 on.
             statistics: column.statistics.filter(|target| *target >= 0),
         }
     }
@@ -367,7 +367,8 @@ impl Surveyor<'_> {
         })
     }
 
-    /// Who wrote shows in which of the two columns has changed: that a third one has would say nothing.
+    /// Rejects conversions that use another column. The triggers detect the writing version from which column of the
+    /// pair changed, so a change to a third column would be ambiguous.
     fn expressions(&mut self, name: &str, change: &ColumnChange) {
         let new_name = change.rename.as_deref().unwrap_or(name);
         let sides = [
@@ -391,7 +392,7 @@ impl Surveyor<'_> {
         }
     }
 
-    /// Everything that hangs on columns whose types change.
+    /// Plans replacements for the indexes and constraints on changing columns, and rejects all other dependents.
     fn carry(&mut self, table: &mut Table) {
         let facts = self.table;
         let changed: BTreeMap<i32, (String, String)> = facts
@@ -414,7 +415,7 @@ impl Surveyor<'_> {
             let Some((column, _)) = changed.get(&dependent.column) else {
                 continue;
             };
-            // Views of former versions go when this one is contracted.
+            // Views of earlier versions are dropped when this version is contracted.
             let former = |schema: &String| self.versions.iter().any(|version| version.version == *schema);
             if !dependent.view_schema.as_ref().is_some_and(former) {
                 let what = dependent.described();
@@ -514,7 +515,7 @@ fn key(name: &str, index: &IndexFacts) -> Key {
     }
 }
 
-/// A name for what stands beside `name`, that nothing has.
+/// Returns an unused name for the replacement of `name`, and adds it to `taken`.
 pub(super) fn free(name: &str, taken: &mut Vec<String>) -> String {
     let mut candidate = fitted(&format!("{PREFIX}{name}"));
     let mut number = 1;
@@ -526,7 +527,6 @@ pub(super) fn free(name: &str, taken: &mut Vec<String>) -> String {
     candidate
 }
 
-/// As much of a name as a name can be.
 fn fitted(name: &str) -> String {
     identifier::truncate(name).to_owned()
 }

@@ -1,19 +1,21 @@
-//! Whether anybody uses a version: by what was written, which is noted, and by what is read, which is looked for.
+//! Generates the checks that a version is unused. Writes are recorded by the triggers, and reads are detected by
+//! polling `pg_locks`.
 
 use super::contract::Keep;
 use super::facts::State;
 use super::{Expansion, NOTHING, Table, literal, transaction};
 use crate::plan::Step;
 
-/// The most steps that are spent on watching: each can be paused behind, and is not long.
+/// The maximum number of watch steps. Splitting the wait keeps each step short and lets the rollout pause between
+/// steps.
 const WATCHES_MOST: u64 = 40;
-/// The shortest of them, seconds.
+/// The minimum duration of a watch step.
 const WATCH_SHORTEST: u64 = 10;
-/// Which sessions are nobody's program.
+/// Application names of sessions that do not count as usage.
 const NOT_PROGRAMS: &str = "'pgctl-rollout', 'pgctl-agent', 'pg_dump'";
 
-/// Looks ten times a second whether any session uses what goes. A program that reads through the new version locks its view
-/// beside the table; one that knows the old version locks the table alone.
+/// Returns steps that poll ten times per second for sessions using the version to be removed. A query through the new
+/// version locks both the view and the table. A query through the old version locks only the table.
 pub fn watch(
     expansion: &Expansion,
     left: &[(Table, Vec<String>)],
@@ -32,7 +34,7 @@ pub fn watch(
     let pairs: Vec<String> = left
         .iter()
         .flat_map(|(table, _)| {
-            // Who names a partition locks that one alone.
+            // A query that names a partition locks only that partition.
             let names = std::iter::once(table.sql()).chain(table.partitions.iter().cloned());
             names.map(|name| {
                 format!(
@@ -55,8 +57,8 @@ pub fn watch(
     } else {
         gate(expansion, goes, length)
     };
-    // One look at all locks: between two of them a program would come and go, and seem to hold one without the other.
-    // Keys of other tables that point here are checked under ROW SHARE: they are no program's use.
+    // Read `pg_locks` once per poll. With two reads, a session could appear to hold the table lock without the view
+    // lock. ROW SHARE locks are ignored, because foreign key checks from other tables take them.
     let sql = pg_quote::do_block(&format!(
         "DECLARE ends timestamptz := clock_timestamp() + interval '{length} seconds'; found text; BEGIN LOOP \
          {written} PERFORM pg_stat_clear_snapshot(); WITH held AS MATERIALIZED (SELECT * FROM pg_locks) SELECT format('pid %s (role %s, application %s) uses %s', l.pid, a.usename, \
@@ -74,7 +76,7 @@ pub fn watch(
         .collect()
 }
 
-/// Refuses, in PL/pgSQL, if that version was written by within so many seconds.
+/// Returns PL/pgSQL that raises an error if the given version was written to within the last `seconds`.
 pub fn gate(expansion: &Expansion, goes: &str, seconds: u64) -> String {
     if !expansion.tables.iter().any(Table::has_shadows) {
         return String::new();

@@ -1,13 +1,13 @@
-//! The views of a version, with their defaults and rights.
+//! Generates the views of a version, with their defaults and privileges.
 
 use super::{Expansion, Grant, Table};
 use crate::model::quote;
 use std::collections::BTreeSet;
 
-/// What rights on a view are worth something.
+/// The privileges that are meaningful on a view.
 const ON_VIEWS: [&str; 4] = ["SELECT", "INSERT", "UPDATE", "DELETE"];
 
-/// The statements that make a table's view.
+/// Returns the statements that create a table's view.
 pub fn make(expansion: &Expansion, table: &Table) -> Vec<String> {
     let view = expansion.view(table);
     let columns: Vec<String> = table
@@ -22,7 +22,7 @@ pub fn make(expansion: &Expansion, table: &Table) -> Vec<String> {
             }
         })
         .collect();
-    // Rights and row security count for who asks, not for who owns the view.
+    // Apply the privileges and row security of the querying role, not of the view's owner.
     let with = if expansion.server_version >= 150_000 {
         " WITH (security_invoker = true)"
     } else {
@@ -56,7 +56,8 @@ pub fn make(expansion: &Expansion, table: &Table) -> Vec<String> {
         }
     }
     for sequence in identities(table) {
-        // Whoever inserts into an identity column needs no right on its sequence; who asks it for a number does.
+        // Inserting into an identity column needs no privilege on its sequence, but the view's default calls `nextval`,
+        // which does.
         for grant in inserters(table) {
             sql.push(format!("GRANT USAGE ON SEQUENCE {sequence} TO {grant}"));
         }

@@ -1,9 +1,9 @@
-//! An expression, as the server writes it, with other names for its columns.
+//! Renames columns in an expression that was deparsed by the server.
 
 use crate::model::{identifier, quote};
 
-/// `sql` with each column that `other` knows under its other name. Strings, functions, types behind `::`, collations, and names
-/// behind a dot stay; so does what is written in a way that the server does not write.
+/// Replaces each column name in `sql` for which `other` returns a new name. Strings, function names, types after `::`,
+/// collations and qualified names are unchanged. Syntax that the server never emits is not handled.
 pub fn renamed(sql: &str, mut other: impl FnMut(&str) -> Option<String>) -> String {
     let mut text = String::with_capacity(sql.len());
     let mut rest = sql;
@@ -51,7 +51,8 @@ pub fn renamed(sql: &str, mut other: impl FnMut(&str) -> Option<String>) -> Stri
     text
 }
 
-/// The length of a string that ends at its second quotation mark; doubled ones are two strings, which comes to the same.
+/// Returns the length of a string literal up to its next quote. A doubled quote is treated as two adjacent literals,
+/// which gives the same result.
 fn string(text: &str) -> usize {
     text[1..].find('\'').map_or(text.len(), |at| at + 2)
 }

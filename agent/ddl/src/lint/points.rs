@@ -1,13 +1,13 @@
-//! What is rolled back was never made.
+//! Restores the catalog when a script rolls back a transaction or rolls back to a savepoint.
 
 use crate::catalog::Catalog;
 use crate::model::{Act, Statement};
 
-/// The schema as it was at BEGIN and at each savepoint: what is rolled back was never made.
+/// Catalog snapshots taken at BEGIN and at each savepoint.
 pub struct Points {
-    /// Only scripts that roll back need one.
+    /// Snapshots are taken only if the script contains a rollback.
     kept: bool,
-    /// BEGIN has no name.
+    /// Each snapshot has its savepoint name, or `None` for BEGIN.
     points: Vec<(Option<String>, Catalog)>,
 }
 

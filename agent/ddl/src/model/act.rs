@@ -1,6 +1,8 @@
+//! The kinds of statement that the analysis distinguishes.
+
 use super::{Body, Column, Constraint, Expr, Name, TablePart, TypeName};
 
-/// What a statement does.
+/// The kind of a statement, with the details that the analysis needs.
 #[derive(Debug, Clone)]
 pub enum Act {
     CreateTable {
@@ -12,10 +14,10 @@ pub enum Act {
         like: Vec<Name>,
         inherits: Vec<Name>,
         partition_of: Option<Name>,
-        /// `FOR VALUES ...` or `DEFAULT`, of a partition.
+        /// For a partition, its `FOR VALUES ...` or `DEFAULT` clause.
         bound: String,
         partition_by: Option<String>,
-        /// Tables that its query reads, for CREATE TABLE AS.
+        /// For CREATE TABLE AS, the tables that the query reads.
         reads: Vec<Name>,
         from_query: bool,
     },
@@ -46,7 +48,7 @@ pub enum Act {
         /// The expressions among the keys.
         expressions: Vec<Expr>,
         predicate: Option<Expr>,
-        /// All that follows the table's name.
+        /// The text that follows the table name.
         definition: String,
     },
     AlterIndex {
@@ -58,7 +60,7 @@ pub enum Act {
         name: Option<Name>,
         concurrently: bool,
     },
-    /// CLUSTER, VACUUM FULL and plain REPACK: `command` says which.
+    /// CLUSTER, VACUUM FULL or plain REPACK, as named by `command`.
     Repack {
         command: &'static str,
         tables: Vec<Name>,
@@ -93,13 +95,13 @@ pub enum Act {
     CreateTrigger {
         name: String,
         table: Name,
-        /// It fires for updates.
+        /// Whether the trigger fires on UPDATE.
         on_update: bool,
         /// FOR EACH ROW.
         each_row: bool,
         function: String,
     },
-    /// DROP TRIGGER, POLICY or RULE, and ALTER or CREATE POLICY and RULE: what it is, and on which table.
+    /// DROP TRIGGER, or CREATE, ALTER or DROP of a policy or rule. `what` names the command.
     TableProperty {
         what: &'static str,
         name: String,
@@ -128,12 +130,12 @@ pub enum Act {
         volatile: bool,
         body: Body,
     },
-    /// CREATE OPERATOR or CAST: the function that expressions call then without naming it.
+    /// CREATE OPERATOR or CREATE CAST, which lets expressions call `function` implicitly.
     CreateOperator {
         function: String,
     },
     Publication {
-        /// CREATE, ALTER or DROP, and its name.
+        /// The name of the publication that is created, altered or dropped.
         name: String,
         tables: Vec<Name>,
         all_tables: bool,
@@ -156,7 +158,7 @@ pub enum Act {
     },
     LockTable {
         tables: Vec<Name>,
-        /// As written, in lower case: `access exclusive`.
+        /// The lock mode in lowercase, such as `access exclusive`.
         mode: String,
     },
     Insert {
@@ -178,7 +180,7 @@ pub enum Act {
         reads: Vec<Name>,
         locking: bool,
         strings: Vec<String>,
-        /// Functions that it calls, with their schema where that is written: it may be for what they do.
+        /// The called functions, with a schema if the call has one. The query may exist only for their side effects.
         calls: Vec<String>,
     },
     Copy {
@@ -191,7 +193,7 @@ pub enum Act {
         value: String,
         local: bool,
     },
-    /// A query whose WITH changes rows: each change, and the query itself.
+    /// A query with data-modifying CTEs, and the main query.
     With {
         changes: Vec<Act>,
         query: Box<Act>,
@@ -211,15 +213,15 @@ pub enum Act {
     Rollback,
     Savepoint(String),
     RollbackTo(String),
-    /// DO, CALL, EXECUTE, DROP OWNED: what is done is not in the text.
+    /// DO, CALL, EXECUTE or DROP OWNED, whose effects cannot be determined from the text.
     Opaque {
         what: &'static str,
     },
-    /// A command to psql: its first word.
+    /// A psql meta-command, identified by its first word.
     Meta(String),
-    /// Nothing that touches a relation, in our knowledge; its first words.
+    /// A statement that is not known to affect any relation, identified by its first words.
     Other(String),
-    /// It could not be read; where (line, from 1) and why.
+    /// A statement that could not be parsed. `line` is 1-based.
     Unread {
         line: usize,
         reason: String,

@@ -1,17 +1,19 @@
+//! Expressions, and the bodies of views and functions.
+
 use super::identifier;
 use std::collections::BTreeSet;
 
-/// What the text of a view or function mentions, for whoever asks what it may look at.
+/// The words in the definition of a view or function, used to estimate which relations it may access.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Body {
-    /// Every word in it, in lower case, also those in its strings.
+    /// Every word in lowercase, including those inside string literals.
     pub words: BTreeSet<String>,
-    /// Its text does not say all that it does: it puts SQL together, or is written in another language.
+    /// Whether the body cannot be analyzed, because it uses dynamic SQL or a language other than SQL and PL/pgSQL.
     pub hidden: bool,
 }
 
 impl Body {
-    /// The words of `text`, which is in `language`.
+    /// Collects the words of `text`, which is written in `language`.
     #[must_use]
     pub fn of(text: &str, language: &str) -> Body {
         let lower = text.to_lowercase();
@@ -26,7 +28,7 @@ impl Body {
         }
     }
 
-    /// Whether it has a query, so that a name in it may be a relation's.
+    /// Returns whether the body contains a query, so that a word in it may name a relation.
     #[must_use]
     pub fn asks(&self) -> bool {
         const ASKS: [&str; 8] = [
@@ -35,7 +37,7 @@ impl Body {
         ASKS.iter().any(|word| self.words.contains(*word))
     }
 
-    /// Whether it may write rows.
+    /// Returns whether the body may write rows.
     #[must_use]
     pub fn writes(&self) -> bool {
         ["insert", "update", "delete", "merge"]
@@ -48,27 +50,27 @@ impl Body {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Expr {
     pub sql: String,
-    /// Functions that it calls, with their schema where that is written and is not `pg_catalog`.
+    /// The called functions, with a schema if the call has one other than `pg_catalog`.
     pub calls: Vec<String>,
-    /// Every name in it, folded as PostgreSQL folds names.
+    /// Every name in the expression, case-folded as in PostgreSQL.
     pub names: Vec<String>,
 }
 
 impl Expr {
-    /// Whether it may use `column`. A name that merely looks like it counts too.
+    /// Returns whether the expression may use `column`. Any identifier with that name counts.
     #[must_use]
     pub fn mentions(&self, column: &str) -> bool {
         self.names.iter().any(|name| name == column)
     }
 
-    /// Whether it is NULL, with or without a cast.
+    /// Returns whether the expression is NULL, with or without a cast.
     #[must_use]
     pub fn is_null(&self) -> bool {
         let lower = self.sql.trim().to_ascii_lowercase();
         lower == "null" || lower.starts_with("null::") || lower.starts_with("null ::")
     }
 
-    /// Whether it is `column IS NOT NULL`.
+    /// Returns whether the expression is `column IS NOT NULL`.
     #[must_use]
     pub fn is_not_null_test_of(&self, column: &str) -> bool {
         let padding = |c: char| c.is_ascii_whitespace() || matches!(c, '(' | ')');

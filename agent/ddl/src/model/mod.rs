@@ -1,4 +1,4 @@
-//! What a statement does, in our own words: nothing outside the reading room sees a parser's tree.
+//! A parser-independent model of SQL statements. Only the `read` module sees the parser's syntax tree.
 
 mod act;
 mod expr;
@@ -16,12 +16,12 @@ pub use type_name::TypeName;
 /// One statement of a script.
 #[derive(Debug, Clone)]
 pub struct Statement {
-    /// The line of its first word, from 1.
+    /// The 1-based line of the first token.
     pub line: usize,
-    /// Where it begins and ends (behind its semicolon) in the script, bytes.
+    /// The statement's byte offset in the script. `end` is the offset after its semicolon.
     pub start: usize,
     pub end: usize,
-    /// Its text without the semicolon.
+    /// The text without the semicolon.
     pub sql: String,
     pub act: Act,
 }

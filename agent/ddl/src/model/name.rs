@@ -1,16 +1,20 @@
+//! Schema-qualified names and identifier quoting.
+
 use super::identifier;
 use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 
-/// The name of a relation, type or function. `public.t` and `t` are one table; which of them was written is remembered, for
-/// under another search path only that finds the table.
+/// The name of a relation, type or function.
+///
+/// `public.t` and `t` compare equal. The spelling is kept, because under a different search path only the qualified
+/// form finds the table.
 #[derive(Debug, Clone)]
 pub struct Name {
     /// None for `public`.
     pub schema: Option<String>,
     pub name: String,
-    /// `public` was written out.
+    /// Whether the `public` schema was written explicitly.
     public: bool,
 }
 
@@ -30,7 +34,7 @@ impl Name {
         Name::new(None, name)
     }
 
-    /// Another name in the same schema.
+    /// Returns another name in the same schema.
     #[must_use]
     pub fn beside(&self, name: impl Into<String>) -> Name {
         Name {
@@ -39,19 +43,20 @@ impl Name {
         }
     }
 
-    /// Whether it says its schema, so that no search path matters.
+    /// Returns whether the name has an explicit schema, which makes it independent of the search path.
     #[must_use]
     pub fn qualified(&self) -> bool {
         self.public || self.schema.is_some()
     }
 
-    /// As reports and plans show it, without `public`: two spellings of one name are equal. For SQL there is `Display`.
+    /// Returns the name for reports and plans. It omits `public`, so both spellings look the same. Use `Display` for
+    /// SQL.
     #[must_use]
     pub fn shown(&self) -> String {
         shown(&self.to_string()).to_owned()
     }
 
-    /// As a [`super::TypeName`] has it: folded, not quoted, without `public`.
+    /// Returns the name in the form that [`super::TypeName`] uses: folded, unquoted and without `public`.
     #[must_use]
     pub fn folded(&self) -> String {
         match &self.schema {
@@ -65,7 +70,7 @@ impl Name {
     }
 }
 
-/// A name that is SQL, as reports and plans show it: without `public`.
+/// Strips the `public` schema from an SQL name, for reports and plans.
 #[must_use]
 pub fn shown(sql: &str) -> &str {
     sql.strip_prefix("public.").unwrap_or(sql)
@@ -97,7 +102,7 @@ impl Hash for Name {
     }
 }
 
-/// As SQL: quoted where it has to be, and with its schema if that was written.
+/// Formats the name as SQL, quoted if necessary, with its schema if one was written.
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.public {
@@ -109,14 +114,14 @@ impl fmt::Display for Name {
     }
 }
 
-/// Identifiers as SQL, with commas between them.
+/// Returns the identifiers as a comma-separated SQL list.
 #[must_use]
 pub fn quoted(names: &[String]) -> String {
     let names: Vec<String> = names.iter().map(|name| quote(name)).collect();
     names.join(", ")
 }
 
-/// An identifier as SQL.
+/// Quotes an identifier if necessary.
 #[must_use]
 pub fn quote(name: &str) -> String {
     let plain = name
@@ -132,7 +137,7 @@ pub fn quote(name: &str) -> String {
     }
 }
 
-/// A part of a statement with the name `to` wherever the name `from` stands in it; strings stay as they are.
+/// Replaces the identifier `from` with `to` in an SQL fragment. String literals are unchanged.
 #[must_use]
 pub fn renamed(sql: &str, from: &str, to: &str) -> String {
     let mut out = String::new();
@@ -154,7 +159,7 @@ pub fn renamed(sql: &str, from: &str, to: &str) -> String {
     out
 }
 
-/// Whether a word is reserved: it is a name only in quotes.
+/// Returns whether `word` is a reserved keyword, which must be quoted to be used as a name.
 #[must_use]
 pub fn is_reserved(word: &str) -> bool {
     RESERVED.contains(&word)

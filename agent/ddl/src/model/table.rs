@@ -1,3 +1,5 @@
+//! Columns, constraints and the subcommands of ALTER TABLE.
+
 use super::{Expr, Name, TypeName};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -11,7 +13,7 @@ pub struct Column {
 }
 
 impl Column {
-    /// Whether it is declared NOT NULL, or is part of a primary key by its own clause.
+    /// Returns whether the column's own definition implies NOT NULL.
     #[must_use]
     pub fn not_null(&self) -> bool {
         self.constraints.iter().any(|constraint| {
@@ -37,12 +39,12 @@ pub struct Constraint {
     pub kind: ConstraintKind,
     pub not_valid: bool,
     pub not_enforced: bool,
-    /// Its text as a constraint of its table, without its name, NOT VALID and NOT ENFORCED.
+    /// The definition in table-constraint syntax, without the name, NOT VALID and NOT ENFORCED.
     pub body: String,
 }
 
 impl Constraint {
-    /// Whether it goes with a column.
+    /// Returns whether the constraint depends on `column` and would be dropped with it.
     #[must_use]
     pub fn is_of(&self, column: &str) -> bool {
         let names = |columns: &[String]| columns.iter().any(|name| name == column);
@@ -82,14 +84,14 @@ pub enum ConstraintKind {
     },
 }
 
-/// One action of an ALTER TABLE, and its text.
+/// One subcommand of an ALTER TABLE, with its text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TablePart {
     pub sql: String,
     pub action: TableAction,
 }
 
-/// Many actions carry the column that they are about.
+/// The action of an ALTER TABLE subcommand. For column actions, the `String` is the column name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TableAction {
     AddColumn {

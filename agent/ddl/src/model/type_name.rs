@@ -1,3 +1,5 @@
+//! Type names and their canonical spellings.
+
 use std::fmt;
 
 /// A type with its modifiers.
@@ -9,12 +11,13 @@ pub struct TypeName {
     /// The numbers in parentheses: `numeric(10,2)` has two.
     pub mods: Vec<i64>,
     pub array: bool,
-    /// As it is written.
+    /// The type as written in the statement.
     pub sql: String,
 }
 
 impl TypeName {
-    /// The type named `written`, a single word or one of the multi-word built-in names, in lower case.
+    /// Returns the internal name of a built-in type, or `written` unchanged. `written` must be lowercase and may have
+    /// several words.
     #[must_use]
     pub fn canonical(written: &str) -> &str {
         match written {
@@ -39,13 +42,13 @@ impl TypeName {
         }
     }
 
-    /// `serial`, `bigserial`, `smallserial`.
+    /// Returns whether the type is `serial`, `bigserial` or `smallserial`.
     #[must_use]
     pub fn is_serial(&self) -> bool {
         matches!(self.base.as_str(), "serial" | "bigserial" | "smallserial")
     }
 
-    /// The type that a serial column has in the end, as SQL.
+    /// Returns the type as SQL, with serial types replaced by their underlying integer type.
     #[must_use]
     pub fn without_serial(&self) -> &str {
         match self.base.as_str() {

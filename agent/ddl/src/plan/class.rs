@@ -1,4 +1,4 @@
-//! How a statement is taken up again, and whether it may wait for its locks.
+//! Decides how a statement is resumed, and whether it may wait for its locks.
 
 use super::{Class, Step};
 use crate::batches;
@@ -8,14 +8,14 @@ use crate::model::{Act, ConstraintKind, DroppedKind, Name, ReindexTarget, TableA
 use crate::read::index_parts;
 use crate::verdict::LockMode;
 
-/// A statement as a rollout runs it.
+/// Describes how a rollout runs a statement.
 pub struct Outcome {
     pub class: Class,
     pub sql: String,
     pub patient: bool,
 }
 
-/// What databases know by their first words and cannot do in a transaction, and what has no place in a rollout.
+/// The first words of non-transactional commands that are not schema changes.
 const NOT_OURS: [&str; 6] = [
     "create database",
     "drop database",
@@ -25,7 +25,7 @@ const NOT_OURS: [&str; 6] = [
     "create subscription",
 ];
 
-/// The class of one statement.
+/// Classifies one statement, or returns the reason why a rollout cannot run it.
 pub fn of(
     judged: &Judged,
     catalog: &Catalog,
@@ -53,7 +53,7 @@ pub fn of(
         return Ok(Outcome {
             class,
             sql,
-            // VACUUM FULL wants the table for itself: who waits for that makes everybody wait.
+            // VACUUM FULL needs an exclusive lock, and waiting for it blocks all other sessions.
             patient: !matches!(
                 statement.act,
                 Act::Repack {
@@ -86,16 +86,16 @@ pub fn of(
     })
 }
 
-/// Whether an update can go along the table's primary key; refused where it cannot and somebody may be using the table.
+/// Returns whether an update can be batched by primary key. Fails if it cannot and the table may be in use.
 fn goes_in_batches(table: &Name, set: &[String], catalog: &Catalog) -> Result<bool, String> {
     if catalog.table(table).is_none() {
-        // The server knows more than we do.
+        // The table is not in the catalog, so leave the check to the server.
         return Ok(true);
     }
     let why = match primary_key(table, catalog) {
         None => format!("table {table} has no primary key, which batching requires"),
         Some(key) => match key.iter().find(|column| set.contains(column)) {
-            // A row that moves behind the batch would be changed again by a later one.
+            // A row whose key moves ahead of the current batch would be updated again by a later batch.
             Some(column) => {
                 format!("the update changes {column}, which is part of the primary key used for batching")
             }
@@ -110,7 +110,7 @@ fn goes_in_batches(table: &Name, set: &[String], catalog: &Catalog) -> Result<bo
     ))
 }
 
-/// The columns of a table's primary key; a partition has that of the table above it.
+/// Returns the primary key columns. A partition without its own key uses its parent's.
 fn primary_key<'c>(table: &Name, catalog: &'c Catalog) -> Option<&'c [String]> {
     let known = catalog.table(table)?;
     let own = known
@@ -127,7 +127,7 @@ fn primary_key<'c>(table: &Name, catalog: &'c Catalog) -> Option<&'c [String]> {
     own.or_else(above)
 }
 
-/// What runs outside of transactions.
+/// Classifies a statement that must run outside a transaction. Returns `None` for other statements.
 fn alone(
     act: &Act,
     sql: &str,
@@ -221,7 +221,8 @@ fn alone(
     })
 }
 
-/// Without IF NOT EXISTS, which would take an invalid index for a good one, and with a name to look for.
+/// Rewrites CREATE INDEX CONCURRENTLY so that it can be resumed. It names the index so that it can be found again, and
+/// removes IF NOT EXISTS, which would accept an invalid index.
 fn create_index(
     act: &Act,
     sql: &str,
@@ -259,7 +260,7 @@ fn create_index(
     Ok((class, rewritten))
 }
 
-/// As the server would name it, and not taken as far as is known, nor by an earlier step.
+/// Returns the index name that the server would choose, avoiding names in the catalog and in earlier steps.
 fn free_name(table: &Name, keys: &[Option<String>], catalog: &Catalog, earlier: &[Step]) -> String {
     let mut names = Names::default();
     loop {
@@ -273,7 +274,7 @@ fn free_name(table: &Name, keys: &[Option<String>], catalog: &Catalog, earlier: 
     }
 }
 
-/// Whether nobody suffers while it waits: it takes no lock that stops reads or writes, as far as is known.
+/// Returns whether the statement is known to take only locks that block neither reads nor writes.
 fn patient(judged: &Judged) -> bool {
     let known = !matches!(
         judged.statement.act,

@@ -1,10 +1,8 @@
-//! From scripts to steps that can be carried out one by one, and taken up again wherever they were left.
+//! Turns scripts into rollout steps that run one at a time and can be resumed after an interruption.
 //!
-//! | file | does |
-//! |---|---|
-//! | `steps` | cuts scripts into steps |
-//! | `class` | how a statement is taken up again, and whether it may wait for its locks |
-//! | `undo` | what takes a statement back |
+//! * `steps` splits scripts into steps.
+//! * `class` decides how a statement is resumed and whether it may wait for its locks.
+//! * `undo` generates the statement that reverts another.
 
 mod class;
 mod steps;
@@ -14,34 +12,36 @@ pub use steps::{PlanOptions, Refusal, plan};
 
 use crate::verdict::Finding;
 
-/// One part of a rollout.
+/// One step of a rollout.
 #[derive(Debug, Clone)]
 pub struct Step {
-    /// The file it comes from, and the line in it, from 1.
+    /// The source file. `line` is the 1-based line in it.
     pub path: String,
     pub line: usize,
-    /// Several statements are one transaction.
+    /// The statements. If there are several, they run in one transaction.
     pub sql: Vec<String>,
-    /// The session's settings that the script has made before.
+    /// The SET statements that precede this step in the script.
     pub settings: Vec<String>,
     pub class: Class,
-    /// The strongest lock on each relation, as SQL and as in `pg_locks`.
+    /// The strongest lock on each relation, as pairs of SQL name and `pg_locks` mode.
     pub locks: Vec<(String, String)>,
-    /// Waiting for its locks stops nobody, so it waits as long as it takes.
+    /// Whether the step runs without a lock timeout, because waiting for its locks blocks no other session.
     pub patient: bool,
-    /// What takes it back; empty where nothing does. An index that is built CONCURRENTLY is dropped without being told.
+    /// The statements that revert the step, or empty if it cannot be reverted. An index built CONCURRENTLY needs none:
+    /// it is dropped implicitly.
     pub undo: Vec<String>,
-    /// Relations in use whose files are written anew; that are read whole while others wait.
+    /// Existing relations that the step rewrites. `scans` lists those that it scans while blocking other sessions.
     pub rewrites: Vec<String>,
     pub scans: Vec<String>,
     pub findings: Vec<Finding>,
     /// The statement was replaced by a safer form.
     pub rewritten: bool,
-    /// So many steps before it are parts of the same statement: if this one is refused, they are taken back.
+    /// The number of preceding steps that come from the same original statement. They are reverted if the server
+    /// rejects this step.
     pub parts_before: usize,
 }
 
-/// How a step is taken up again. Names are SQL.
+/// Determines how a step is executed and resumed. All names are quoted SQL names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Class {
     Transaction,
@@ -50,7 +50,7 @@ pub enum Class {
         index: String,
         unique: bool,
         definition: String,
-        /// Nothing is to be done where the table is gone when its turn comes: a partition that was dropped meanwhile.
+        /// Skip the step if the table no longer exists, such as a partition that was dropped after planning.
         if_exists: bool,
     },
     DropIndex {
@@ -73,7 +73,6 @@ pub enum Class {
 }
 
 impl Class {
-    /// The class's name.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -87,7 +86,7 @@ impl Class {
         }
     }
 
-    /// How a step of it is taken up again, in a sentence.
+    /// Describes how a step of this class is resumed.
     #[must_use]
     pub fn resumed(&self) -> &'static str {
         match self {

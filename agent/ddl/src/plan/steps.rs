@@ -1,4 +1,4 @@
-//! Cuts scripts into steps.
+//! Splits scripts into rollout steps.
 
 use super::class::{self, Outcome};
 use super::{Class, Step, undo};
@@ -7,15 +7,15 @@ use crate::lint::{Judged, JudgedFile, Options, lint};
 use crate::model::{Act, Name, Statement, TableAction};
 use crate::read::script;
 
-/// How steps are made.
+/// Options for planning a rollout.
 #[derive(Debug, Clone, Default)]
 pub struct PlanOptions {
     pub lint: Options,
-    /// Statements stay as they are, also where a safer form is known.
+    /// Keep statements unchanged, even if a safer form is known.
     pub as_written: bool,
 }
 
-/// Why a script cannot be carried out.
+/// The reason why a statement cannot be part of a rollout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
     pub path: String,
@@ -23,10 +23,10 @@ pub struct Refusal {
     pub reason: String,
 }
 
-/// The steps of scripts that are carried out in this order.
+/// Returns the steps that run the scripts in the given order.
 ///
 /// # Errors
-/// Every statement that cannot be part of a rollout, and why.
+/// Returns one error for each statement that cannot be part of a rollout.
 pub fn plan(
     files: &[(String, String)],
     catalog: &Catalog,
@@ -45,7 +45,7 @@ pub fn plan(
         .collect();
     let mut steps = Vec::new();
     let mut refusals = Vec::new();
-    // As it will be when a statement's turn comes.
+    // The schema as it will be when the current statement runs.
     let mut then = catalog.clone();
     then.file = 1;
     for (file, original) in lint(&texts, catalog.clone(), &options.lint)
@@ -61,10 +61,10 @@ pub fn plan(
     }
 }
 
-/// A script with the safer forms in it, and where its parts come from.
+/// A script with safer forms substituted, and a mapping back to the original statements.
 struct Original {
     text: String,
-    /// Where a statement begins and ends now, its line in the script as written, and whether it was replaced.
+    /// For each original statement: its start and end in `text`, its original line, and whether it was replaced.
     places: Vec<(usize, usize, usize, bool)>,
 }
 
@@ -111,7 +111,7 @@ impl Original {
     }
 }
 
-/// Which statement of the script as written a statement comes from.
+/// Identifies the original statement from which a statement of the fixed script comes.
 #[derive(Debug, Clone, Copy)]
 struct Place {
     at: usize,
@@ -119,8 +119,8 @@ struct Place {
     replaced: bool,
 }
 
-/// Whether the parts of a safer form can be taken back as long as the rows may still refuse one: the statement that they stand for
-/// would have changed nothing.
+/// Returns whether every part of a fix can be reverted, up to the last part that existing rows can make fail. The
+/// original statement would have failed without changing anything.
 fn has_way_back(fix: &[String]) -> bool {
     let parts = script(&fix.join("\n")).statements;
     let refusable = parts.iter().rposition(|part| match &part.act {
@@ -135,17 +135,17 @@ fn has_way_back(fix: &[String]) -> bool {
         .all(|part| matches!(part.act, Act::CreateIndex { .. }) || undo::of(&part.act).is_some())
 }
 
-/// What one script's session carries from statement to statement.
+/// Builds the steps of one script, tracking its session state across statements.
 struct Cutter<'a> {
     file: &'a JudgedFile,
     original: &'a Original,
     options: &'a PlanOptions,
     settings: Vec<String>,
-    /// The transaction that is open.
+    /// The step of the open transaction.
     open: Option<Step>,
-    /// Whether it can still be undone.
+    /// Whether all statements of the open transaction can be reverted.
     open_undoable: bool,
-    /// The statement as written that the last step comes from, and how many steps came from it.
+    /// The index of the original statement behind the last step, and how many earlier steps came from it.
     parts: (usize, usize),
 }
 
@@ -259,7 +259,7 @@ impl<'a> Cutter<'a> {
     }
 
     fn set(&mut self, sql: &str, name: &str, local: bool) {
-        // How long to wait for locks, and for how long a statement may run, is the rollout's.
+        // The rollout controls lock and statement timeouts itself.
         if matches!(name, "lock_timeout" | "statement_timeout" | "transaction_timeout") {
             return;
         }
@@ -296,7 +296,7 @@ impl<'a> Cutter<'a> {
         step.class = class;
         step.patient &= patient;
         step.rewritten |= place.replaced;
-        // In batches it is no long transaction.
+        // H73 does not apply, because a batched update is not one long transaction.
         let in_batches = matches!(step.class, Class::Backfill { .. });
         let findings = judged.verdict.findings.iter();
         step.findings.extend(

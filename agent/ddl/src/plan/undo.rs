@@ -1,8 +1,8 @@
-//! What takes a statement back, where that needs no knowledge of how things were.
+//! Generates the statement that reverts another, if that needs no knowledge of the previous schema.
 
 use crate::model::{Act, AlteredKind, ConstraintKind, TableAction, TablePart, quote};
 
-/// The statement that undoes another; `None` where there is none, or where it would need more than a moment.
+/// Returns the statement that reverts `act`, or `None` if there is none or it would be slow.
 pub fn of(act: &Act) -> Option<String> {
     Some(match act {
         Act::CreateTable {
@@ -52,7 +52,7 @@ pub fn of(act: &Act) -> Option<String> {
             let undone: Option<Vec<String>> = parts.iter().rev().map(part).collect();
             let undone: Vec<String> = undone?.into_iter().filter(|part| !part.is_empty()).collect();
             if undone.is_empty() {
-                // What was validated stays so: no harm, and nothing to do.
+                // A validated constraint can stay validated, so there is nothing to revert.
                 return Some("SELECT 1".to_owned());
             }
             let only = if *only { "ONLY " } else { "" };
@@ -63,7 +63,7 @@ pub fn of(act: &Act) -> Option<String> {
     })
 }
 
-/// Empty where nothing need be done.
+/// Returns the subcommand that reverts `part`, or an empty string if nothing needs to be reverted.
 fn part(part: &TablePart) -> Option<String> {
     Some(match &part.action {
         TableAction::AddColumn {
@@ -71,7 +71,7 @@ fn part(part: &TablePart) -> Option<String> {
             if_not_exists: false,
         } => format!("DROP COLUMN {}", quote(&column.name)),
         TableAction::AddConstraint(constraint) => {
-            // What an index became belongs to the constraint and would go with it.
+            // With USING INDEX, the constraint takes over an existing index, and dropping it would drop that index too.
             let index = match &constraint.kind {
                 ConstraintKind::Unique { index, .. } | ConstraintKind::PrimaryKey { index, .. } => {
                     index.is_some()

@@ -1,11 +1,11 @@
-//! ALTER TABLE and its kin.
+//! Parses ALTER TABLE and the related commands for views and foreign tables.
 
 use super::names::unquoted;
 use super::words::Cursor;
 use crate::model::{Act, AlteredKind, TableAction, TablePart};
 
 impl Cursor<'_, '_> {
-    /// Behind `ALTER TABLE`, `ALTER VIEW` and the like.
+    /// Parses the text after `ALTER TABLE`, `ALTER VIEW` and similar commands.
     pub fn alter_table(&mut self, kind: AlteredKind) -> Option<Act> {
         let if_exists = self.eat("if exists");
         let (table, only) = self.table()?;
@@ -168,7 +168,7 @@ impl Cursor<'_, '_> {
         })
     }
 
-    /// `fillfactor = 70, autovacuum_enabled`: the names.
+    /// Returns the option names of a list such as `fillfactor = 70, autovacuum_enabled`.
     pub fn option_names(&self) -> Vec<String> {
         self.list()
             .into_iter()
@@ -231,7 +231,7 @@ impl Cursor<'_, '_> {
         })
     }
 
-    /// A string literal, unquoted.
+    /// Consumes a string literal and returns its unquoted value.
     pub fn literal(&mut self) -> Option<String> {
         self.next().map(|word| unquoted(word.text))
     }

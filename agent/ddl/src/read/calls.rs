@@ -1,9 +1,9 @@
-//! Which functions are called: a name before a parenthesis may also be a word of the grammar, a type or an alias.
+//! Finds function calls. A name before a parenthesis may instead be a keyword, a type or an alias.
 
 use super::words::{Word, WordKind};
 use crate::catalog::functions::{Known, known};
 
-/// Words that stand before a parenthesis, or before a call, and are free to be names elsewhere.
+/// Unreserved keywords that can precede a parenthesis or a function call.
 const FREE_WORDS: [&str; 16] = [
     "by",
     "columns",
@@ -23,7 +23,7 @@ const FREE_WORDS: [&str; 16] = [
     "zone",
 ];
 
-/// The functions that are called in some words, with their schema where that is written and is not `pg_catalog`.
+/// Returns the functions called in `words`, with a schema if the call has one other than `pg_catalog`.
 pub fn calls(words: &[Word<'_>]) -> Vec<String> {
     let mut found = Vec::new();
     for (at, pair) in words.windows(2).enumerate() {
@@ -55,7 +55,8 @@ fn is_grammar(word: &Word<'_>) -> bool {
         && (known(&word.folded) == Some(Known::Grammar) || FREE_WORDS.contains(&word.folded.as_str()))
 }
 
-/// `x::kind(3)`, `CAST(x AS kind(3))`, `FROM f() AS g(a)`, `FROM t g(a)`, `FROM f() g(a)`.
+/// Returns whether the name after `before` is a type or an alias, as in `x::kind(3)`, `CAST(x AS kind(3))`, `FROM f()
+/// AS g(a)`, `FROM t g(a)` or `FROM f() g(a)`.
 fn is_type_or_alias(before: &[Word<'_>]) -> bool {
     match before {
         [.., word] if word.is("as") || word.is("::") || word.is(")") => true,
@@ -65,7 +66,8 @@ fn is_type_or_alias(before: &[Word<'_>]) -> bool {
     }
 }
 
-/// `WITH d (a) AS (SELECT ...)`; but `FROM f() AS (a int)` calls.
+/// Returns whether `parens` is the column list of a CTE, as in `WITH d (a) AS (SELECT ...)`. In contrast, `FROM f() AS
+/// (a int)` is a call.
 fn names_columns(before: &[Word<'_>], parens: &[Word<'_>]) -> bool {
     if before
         .last()

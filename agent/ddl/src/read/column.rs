@@ -1,9 +1,10 @@
-//! The definition of a column, in CREATE TABLE and ADD COLUMN.
+//! Parses column definitions in CREATE TABLE and ADD COLUMN.
 
 use super::words::Cursor;
 use crate::model::{Column, Generated, TypeName};
 
-/// What ends a DEFAULT: it takes no bare NOT, so the next clause is found by its first word.
+/// Keywords that end a DEFAULT expression. The expression cannot contain a bare NOT, so the next clause is recognized
+/// by its first word.
 const AFTER_DEFAULT: &[&str] = &[
     "constraint",
     "not null",
@@ -24,7 +25,7 @@ const AFTER_DEFAULT: &[&str] = &[
 ];
 
 impl Cursor<'_, '_> {
-    /// A column: its name, its type, its clauses, up to the end of the cursor.
+    /// Parses a column's name, type and clauses, consuming all remaining tokens.
     pub fn column(&mut self) -> Option<Column> {
         let name = self.ident()?;
         let typed = !self.done()
@@ -95,7 +96,7 @@ impl Cursor<'_, '_> {
     }
 }
 
-/// Of a partition or a typed table, which takes its columns' types from elsewhere.
+/// Returns the placeholder type for a column of a partition or typed table, whose type is defined elsewhere.
 fn untyped() -> TypeName {
     TypeName {
         base: String::new(),

@@ -1,16 +1,16 @@
-//! Constraints of tables, columns and domains.
+//! Parses the constraints of tables, columns and domains.
 
 use super::words::{Cursor, Word};
 use crate::model::{Constraint, ConstraintKind, Name, quote};
 
-/// What a table's constraint says of its column and a column's leaves out: where in the text, and what.
+/// The text to insert, and its position, to turn a column constraint into the equivalent table constraint.
 struct Said {
     behind: usize,
     column: String,
 }
 
 impl<'w, 'a> Cursor<'w, 'a> {
-    /// A constraint of a table, at `CONSTRAINT name` or at its first word.
+    /// Parses a table constraint, starting at `CONSTRAINT name` or at its first keyword.
     pub fn table_constraint(&mut self) -> Option<Constraint> {
         let name = if self.eat("constraint") {
             self.ident()
@@ -60,8 +60,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
         ConstraintKind::Exclude { columns }
     }
 
-    /// A constraint in a column's definition; `None` if the next words are none. Its text is what it would be as one of the
-    /// table's.
+    /// Parses a column constraint, or returns `None` if none follows. Its body is converted to table-constraint syntax.
     pub fn column_constraint(&mut self, column: &str, name: Option<String>) -> Option<Constraint> {
         let begin = self.rest();
         let mut said = Said {
@@ -107,7 +106,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
         Some(self.ended(name, kind, begin, Some(said)))
     }
 
-    /// What follows UNIQUE or PRIMARY KEY: columns, or USING INDEX.
+    /// Parses the column list or USING INDEX clause after UNIQUE or PRIMARY KEY.
     fn index_part(&mut self) -> (Vec<String>, Option<String>) {
         if !self.at("using index tablespace") && self.eat("using index") {
             return (Vec::new(), self.ident());
@@ -144,7 +143,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
         Some((parent, columns))
     }
 
-    /// The constraint that began at `begin`, with the marks behind it.
+    /// Parses the trailing attributes of the constraint that started at `begin`, and builds the constraint.
     fn ended(
         &mut self,
         name: Option<String>,

@@ -1,10 +1,10 @@
-//! CREATE TABLE, INDEX, VIEW and what else makes relations.
+//! Parses CREATE statements for relations, functions, operators and triggers.
 
 use super::words::Cursor;
 use crate::model::{Act, Body, Name};
 
 impl Cursor<'_, '_> {
-    /// Behind `CREATE [TEMP] TABLE`.
+    /// Parses the text after `CREATE [TEMP] TABLE`.
     pub fn create_table(&mut self, temporary: bool) -> Option<Act> {
         let if_not_exists = self.eat("if not exists");
         let table = self.name()?;
@@ -75,7 +75,7 @@ impl Cursor<'_, '_> {
         })
     }
 
-    /// Behind `CREATE [UNIQUE] INDEX`.
+    /// Parses the text after `CREATE [UNIQUE] INDEX`.
     pub fn create_index(&mut self, unique: bool) -> Option<Act> {
         let concurrently = self.eat("concurrently");
         let if_not_exists = self.eat("if not exists");
@@ -123,7 +123,7 @@ impl Cursor<'_, '_> {
         })
     }
 
-    /// Behind `CREATE ... VIEW`.
+    /// Parses the text after `CREATE ... VIEW`.
     pub fn create_view(&mut self, or_replace: bool, materialized: bool) -> Option<Act> {
         let if_not_exists = self.eat("if not exists");
         let view = self.name()?;
@@ -139,7 +139,7 @@ impl Cursor<'_, '_> {
         })
     }
 
-    /// Behind `CREATE SEQUENCE`.
+    /// Parses the text after `CREATE SEQUENCE`.
     pub fn create_sequence(&mut self) -> Option<Act> {
         let if_not_exists = self.eat("if not exists");
         let sequence = self.name()?;
@@ -151,7 +151,7 @@ impl Cursor<'_, '_> {
         })
     }
 
-    /// `OWNED BY table.column` or `OWNED BY NONE`: the table.
+    /// Parses `OWNED BY table.column` or `OWNED BY NONE`, and returns the table.
     pub fn owned_by(&mut self) -> Option<Name> {
         if !self.eat("owned by") || self.at("none") {
             return None;
@@ -165,7 +165,7 @@ impl Cursor<'_, '_> {
         Some(Name::new(parts.pop(), table))
     }
 
-    /// Behind `CREATE [OR REPLACE] FUNCTION`.
+    /// Parses the text after `CREATE [OR REPLACE] FUNCTION`.
     pub fn create_function(&mut self) -> Option<Act> {
         let name = self.name()?;
         self.parens();
@@ -179,7 +179,8 @@ impl Cursor<'_, '_> {
         Some(Act::CreateFunction { name, volatile, body })
     }
 
-    /// Behind `CREATE OPERATOR` or `CREATE CAST`; an operator class or family calls nothing new.
+    /// Parses the text after `CREATE OPERATOR` or `CREATE CAST`. Operator classes and families are ignored, because
+    /// they add no implicit calls.
     pub fn create_operator(&mut self) -> Option<Act> {
         if self.at("class") || self.at("family") {
             return None;
@@ -195,7 +196,7 @@ impl Cursor<'_, '_> {
         })
     }
 
-    /// Behind `CREATE TRIGGER`.
+    /// Parses the text after `CREATE TRIGGER`.
     pub fn create_trigger(&mut self) -> Option<Act> {
         let name = self.ident()?;
         let events = self.until(&["on"]);

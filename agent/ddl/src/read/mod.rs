@@ -1,5 +1,7 @@
-//! From text to the model. `syntax.rs` is all that knows the parser (squawk's); it says whether a statement is
-//! PostgreSQL's grammar and gives its words, and the other files read the words.
+//! Parses scripts into the statement model.
+//!
+//! Only `syntax.rs` uses the squawk parser. It checks that a statement is valid PostgreSQL syntax and returns its
+//! tokens. The other modules build the model from those tokens.
 
 mod alter;
 mod calls;
@@ -24,17 +26,17 @@ pub(crate) use words::{Word, WordKind};
 use crate::model::{Act, Statement};
 use crate::text::{Comment, Piece, PieceKind, forward, split};
 
-/// A script, read.
+/// A parsed script.
 #[derive(Debug, Clone)]
 pub struct Script {
     pub statements: Vec<Statement>,
-    /// For each statement its comments, in which suppressions are written: line and text.
+    /// For each statement, the line and text of its comments, which may contain suppressions.
     pub comments: Vec<Vec<(usize, String)>>,
-    /// The lines on which it begins to take the migration back; what stands there is no part of it.
+    /// The lines at which down migration sections begin. Those sections are not parsed.
     pub backwards: Vec<usize>,
 }
 
-/// Reads a script. Whatever cannot be read becomes a statement that says so.
+/// Parses a script. A statement that cannot be parsed becomes an `Act::Unread`.
 #[must_use]
 pub fn script(text: &str) -> Script {
     let mut statements = Vec::new();
@@ -51,7 +53,8 @@ pub fn script(text: &str) -> Script {
     }
 }
 
-/// Reads the words of `text`, which makes a statement with `before` in front of it; `None` where it does not.
+/// Calls `read` with the tokens of the fragment `text`. Returns `None` unless `before` followed by `text` is a valid
+/// statement.
 pub(crate) fn with_words<T>(before: &str, text: &str, read: impl FnOnce(&[Word<'_>]) -> T) -> Option<T> {
     let sql = format!("{before}{text}");
     let words = syntax::words(&sql).ok()?;

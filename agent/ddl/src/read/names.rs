@@ -1,10 +1,10 @@
-//! Names, lists of names, and types.
+//! Parses names, name lists and types.
 
 use super::words::{Cursor, WordKind};
 use crate::model::{Name, TypeName};
 
 impl Cursor<'_, '_> {
-    /// A single name, folded.
+    /// Consumes one identifier and returns it case-folded.
     pub fn ident(&mut self) -> Option<String> {
         let word = self.peek()?;
         if !word.is_name() {
@@ -14,7 +14,7 @@ impl Cursor<'_, '_> {
         Some(word.folded.clone())
     }
 
-    /// A name with or without its schema; a database before the schema is dropped.
+    /// Parses an optionally schema-qualified name. A database qualifier is discarded.
     pub fn name(&mut self) -> Option<Name> {
         let mut parts = vec![self.ident()?];
         while self.at(".") {
@@ -28,7 +28,7 @@ impl Cursor<'_, '_> {
         Some(Name::new(parts.pop(), name))
     }
 
-    /// A table: `ONLY t`, `ONLY (t)`, `t *`. Also whether it was ONLY.
+    /// Parses a table reference such as `ONLY t`, `ONLY (t)` or `t *`. Also returns whether ONLY was present.
     pub fn table(&mut self) -> Option<(Name, bool)> {
         let only = self.eat("only");
         let parens = only && self.eat("(");
@@ -40,7 +40,7 @@ impl Cursor<'_, '_> {
         Some((name, only))
     }
 
-    /// Names with commas between them, to the end of the cursor or the first word that fits no name.
+    /// Parses a comma-separated list of names, up to the first token that is not part of one.
     pub fn names(&mut self) -> Vec<Name> {
         let mut names = Vec::new();
         while let Some((name, _)) = self.table() {
@@ -53,7 +53,7 @@ impl Cursor<'_, '_> {
         names
     }
 
-    /// `(a, b)`: the plain names in it.
+    /// Parses a list such as `(a, b)` and returns its plain column names.
     pub fn columns(&mut self) -> Vec<String> {
         let inner = self.parens();
         self.over(inner)
@@ -63,7 +63,7 @@ impl Cursor<'_, '_> {
             .collect()
     }
 
-    /// A type, with modifiers and array bounds.
+    /// Parses a type, with its modifiers and array bounds.
     pub fn type_name(&mut self) -> Option<TypeName> {
         let begin = self.rest();
         self.eat("setof");
@@ -145,7 +145,7 @@ impl Cursor<'_, '_> {
         })
     }
 
-    /// `(10,2)`; words that are no numbers are left out.
+    /// Parses type modifiers such as `(10,2)`, skipping tokens that are not numbers.
     fn modifiers(&mut self) -> Vec<i64> {
         let inner = self.parens();
         let mut mods = Vec::new();
@@ -164,7 +164,7 @@ impl Cursor<'_, '_> {
         mods
     }
 
-    /// Tables that a query in these words reads: what follows FROM and JOIN, without functions and its own WITH names.
+    /// Returns the tables that the remaining tokens read: the names after FROM and JOIN, except functions and CTEs.
     pub fn reads(&self) -> Vec<Name> {
         let words = self.rest();
         let mut own = Vec::new();
@@ -193,7 +193,7 @@ impl Cursor<'_, '_> {
                 if word.is("join") {
                     break;
                 }
-                // An alias, with or without AS and columns, then perhaps the next table.
+                // Skip an optional alias and its column list. Another table may follow.
                 rest.parens();
                 rest.eat("as");
                 if !rest.at(",") && rest.peek().is_some_and(super::words::Word::is_name) && !stops_from(&rest)
@@ -209,7 +209,7 @@ impl Cursor<'_, '_> {
         found
     }
 
-    /// The texts of its strings, unquoted.
+    /// Returns the unquoted string literals among the remaining tokens.
     pub fn strings(&self) -> Vec<String> {
         self.rest()
             .iter()

@@ -1,4 +1,4 @@
-//! Queries, the session, sequences, types, domains, publications.
+//! Parses queries, session commands, and statements on sequences, types, domains and publications.
 
 use super::calls::calls;
 use super::words::{Cursor, WordKind};
@@ -94,7 +94,7 @@ impl Cursor<'_, '_> {
         Some(Act::AlterType { name, what })
     }
 
-    /// Behind `CREATE PUBLICATION` or `ALTER PUBLICATION`.
+    /// Parses the text after `CREATE PUBLICATION` or `ALTER PUBLICATION`.
     pub fn publication(&mut self, alter: bool) -> Option<Act> {
         let name = self.ident()?;
         let mut tables = Vec::new();
@@ -127,7 +127,7 @@ impl Cursor<'_, '_> {
         })
     }
 
-    /// Transactions, settings and what runs text of its own.
+    /// Parses transaction control, SET, COMMENT, GRANT, and commands with unknown effects such as DO.
     pub fn session(&mut self) -> Option<Act> {
         if self.eat_any(&["begin", "start transaction"]) {
             return Some(Act::Begin);
@@ -230,7 +230,7 @@ impl Cursor<'_, '_> {
         None
     }
 
-    /// SELECT, INSERT, UPDATE, DELETE, MERGE, COPY, with or without WITH.
+    /// Parses SELECT, INSERT, UPDATE, DELETE, MERGE or COPY, with an optional WITH clause.
     pub fn query(&mut self) -> Option<Act> {
         let changes = self.changes_in_with();
         let query = self.plain_query()?;
@@ -244,7 +244,7 @@ impl Cursor<'_, '_> {
         })
     }
 
-    /// What the queries of a WITH change: `WITH gone AS (DELETE FROM t RETURNING a) SELECT ...`.
+    /// Returns the data-modifying CTEs, as in `WITH gone AS (DELETE FROM t RETURNING a) SELECT ...`.
     fn changes_in_with(&self) -> Vec<Act> {
         let mut rest = *self;
         let mut changes = Vec::new();

@@ -1,20 +1,20 @@
-//! Parts of statements as text, for whoever has to put them together in another way.
+//! Splits statements into text fragments, from which the planner and the fixes build new statements.
 
 use super::syntax;
 use super::words::Cursor;
 use crate::model::{Expr, Name, quote, quoted};
 
-/// `CREATE INDEX`, taken apart.
+/// The parts of a `CREATE INDEX` statement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IndexParts {
     pub unique: bool,
-    /// `ONLY t`, as written.
+    /// The table reference as written, such as `ONLY t`.
     pub table: String,
-    /// What follows the table's name: `USING btree (a) WHERE b`.
+    /// The text after the table name, such as `USING btree (a) WHERE b`.
     pub definition: String,
 }
 
-/// Takes a CREATE INDEX apart.
+/// Splits a CREATE INDEX statement into its parts.
 #[must_use]
 pub fn index_parts(sql: &str) -> Option<IndexParts> {
     let words = syntax::words(sql).ok()?;
@@ -36,18 +36,19 @@ pub fn index_parts(sql: &str) -> Option<IndexParts> {
     })
 }
 
-/// A UNIQUE or PRIMARY KEY of a table, as an index that is built first and the constraint that it becomes.
+/// A UNIQUE or PRIMARY KEY constraint, split into an index to build first and the constraint that then adopts it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyParts {
-    /// Also those behind INCLUDE.
+    /// The key columns and the INCLUDE columns.
     pub columns: Vec<String>,
-    /// What follows the table's name in the CREATE INDEX.
+    /// The text after the table name in CREATE INDEX.
     pub definition: String,
-    /// What follows USING INDEX in the constraint: `DEFERRABLE`.
+    /// The constraint attributes that follow USING INDEX, such as `DEFERRABLE`.
     pub marks: String,
 }
 
-/// Takes the text of a key apart; `None` where anything is in it that an index cannot say or that is not known here.
+/// Splits a key definition into its parts. Returns `None` if it has a clause that is unknown or that an index cannot
+/// express.
 #[must_use]
 pub fn key_parts(body: &str) -> Option<KeyParts> {
     let sql = format!("ALTER TABLE t ADD {body}");
@@ -89,7 +90,7 @@ pub fn key_parts(body: &str) -> Option<KeyParts> {
     })
 }
 
-/// `(a, "B")`: `None` if anything else is in it.
+/// Parses a list such as `(a, "B")`. Returns `None` if it contains anything but column names.
 fn plain_columns(cursor: &mut Cursor<'_, '_>) -> Option<Vec<String>> {
     let inner = cursor.parens();
     let columns: Option<Vec<String>> = cursor
@@ -101,7 +102,7 @@ fn plain_columns(cursor: &mut Cursor<'_, '_>) -> Option<Vec<String>> {
     columns.filter(|columns| !columns.is_empty())
 }
 
-/// The statement with CONCURRENTLY behind its first word `behind`.
+/// Inserts CONCURRENTLY after the first occurrence of the keyword `behind`.
 #[must_use]
 pub fn concurrently(sql: &str, behind: &str) -> Option<String> {
     let words = syntax::words(sql).ok()?;
@@ -115,7 +116,7 @@ pub fn concurrently(sql: &str, behind: &str) -> Option<String> {
     ))
 }
 
-/// The statement without its IF NOT EXISTS.
+/// Removes IF NOT EXISTS from a statement.
 #[must_use]
 pub fn without_if_not_exists(sql: &str) -> Option<String> {
     let words = syntax::words(sql).ok()?;
@@ -130,33 +131,33 @@ pub fn without_if_not_exists(sql: &str) -> Option<String> {
     ))
 }
 
-/// `UPDATE t SET ... WHERE ...`, taken apart.
+/// The parts of `UPDATE t SET ... WHERE ...`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UpdateParts {
-    /// `ONLY t`, as written.
+    /// The table reference as written, such as `ONLY t`.
     pub table: String,
-    /// The columns that it sets.
+    /// The assigned columns.
     pub columns: Vec<String>,
-    /// Behind SET.
+    /// The text after SET.
     pub set: String,
-    /// Behind WHERE; empty for all rows.
+    /// The text after WHERE, or empty if all rows are updated.
     pub filter: String,
-    /// What is behind SET and WHERE, as one expression.
+    /// The SET and WHERE clauses as one expression.
     pub looks: Expr,
-    /// Its subqueries, each with the tables that it reads.
+    /// The subqueries of those clauses.
     pub queries: Vec<Subquery>,
 }
 
-/// A query in an expression.
+/// A subquery and the tables that it reads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subquery {
     pub expr: Expr,
     pub reads: Vec<Name>,
-    /// It names a column of the statement's own table, written with that: it is another one for each row.
+    /// Whether the subquery refers to a column qualified with the updated table, so that it is evaluated for each row.
     pub of_each_row: bool,
 }
 
-/// Takes an UPDATE of one table apart; `None` where it is anything more: an alias, FROM, RETURNING, WITH.
+/// Splits a simple single-table UPDATE into its parts. Returns `None` if it has an alias, FROM, RETURNING or WITH.
 #[must_use]
 pub fn update_parts(sql: &str) -> Option<UpdateParts> {
     let words = syntax::words(sql).ok()?;
@@ -199,7 +200,7 @@ pub fn update_parts(sql: &str) -> Option<UpdateParts> {
     })
 }
 
-/// The outermost queries in parentheses; those in them are part of them.
+/// Returns the outermost parenthesized subqueries. Nested ones are not listed separately.
 fn subqueries(mut cursor: Cursor, table: &str) -> Vec<Subquery> {
     let mut found = Vec::new();
     while !cursor.done() {
@@ -234,7 +235,8 @@ fn subqueries(mut cursor: Cursor, table: &str) -> Vec<Subquery> {
     found
 }
 
-/// Functions and words that stand for the time at which the transaction began, and what each is of that time.
+/// Functions and keywords that return the start time of the transaction or statement, each with the cast to its result
+/// type.
 const OF_THE_TRANSACTION: [(&str, &str); 8] = [
     ("now", ""),
     ("transaction_timestamp", ""),
@@ -246,12 +248,12 @@ const OF_THE_TRANSACTION: [(&str, &str); 8] = [
     ("localtime", "::time"),
 ];
 
-/// A part of an UPDATE with `begun` in the place of all that is the time of the transaction.
+/// Replaces every reference to the current time in a fragment of an UPDATE with the expression `begun`.
 #[must_use]
 pub fn at_one_time(part: &str, begun: &str) -> String {
     let before = "SELECT ";
     let sql = format!("{before}{part}");
-    // SET a = 1, b = 2 is also a list of comparisons.
+    // A SET list such as `a = 1, b = 2` also parses as a select list of comparisons.
     let Ok(words) = syntax::words(&sql) else {
         return part.to_owned();
     };
@@ -295,7 +297,7 @@ pub fn at_one_time(part: &str, begun: &str) -> String {
     out
 }
 
-/// The columns before each `=`: `a`, `a[1]`, `a.part` or `(a, b)`.
+/// Returns the columns on the left of each `=`, which may be written as `a`, `a[1]`, `a.part` or `(a, b)`.
 fn set_columns(set: Cursor) -> Vec<String> {
     let mut columns = Vec::new();
     for mut part in set.list() {

@@ -1,9 +1,9 @@
-//! Which statement it is.
+//! Determines the kind of a statement from its leading keywords, and parses DROP and utility commands.
 
 use super::words::{Cursor, Word};
 use crate::model::{Act, AlteredKind, DroppedKind, IndexAct, ReindexTarget};
 
-/// Reads one statement. What is not known to touch relations is [`Act::Other`].
+/// Builds the model of one statement. A statement that is not known to affect relations becomes [`Act::Other`].
 pub fn read(sql: &str, words: &[Word<'_>]) -> Act {
     let mut cursor = Cursor::new(sql, words);
     let first: Vec<&str> = words.iter().take(3).map(|word| word.text).collect();
@@ -27,7 +27,7 @@ impl Cursor<'_, '_> {
         self.utility().or_else(|| self.query())
     }
 
-    /// Behind EXPLAIN: whether it runs the statement, which is next then.
+    /// Consumes the options after EXPLAIN, and returns whether they include ANALYZE, which executes the statement.
     fn is_analyzed(&mut self) -> bool {
         let options = self.parens();
         let mut runs = self.eat_any(&["analyze", "analyse"]);
@@ -153,7 +153,7 @@ impl Cursor<'_, '_> {
         }
     }
 
-    /// `name ON table`.
+    /// Parses `name ON table`.
     fn on_table(&mut self, what: &'static str) -> Option<Act> {
         self.eat("if exists");
         let name = self.ident()?;
@@ -238,7 +238,7 @@ impl Cursor<'_, '_> {
         })
     }
 
-    /// Commands that are neither queries nor CREATE, ALTER, DROP.
+    /// Parses commands other than queries, CREATE, ALTER and DROP.
     fn utility(&mut self) -> Option<Act> {
         if self.eat("reindex") {
             let options = self.parens();

@@ -1,4 +1,5 @@
-//! The parser behind a wall: squawk's, pinned to the letter, for its grammar of PostgreSQL 19 and its tolerance.
+//! The only interface to the squawk parser, which is pinned to an exact version. It was chosen because it supports the
+//! grammar of PostgreSQL 19 and tolerates errors.
 
 use super::first_lookalike;
 use super::words::{Word, WordKind};
@@ -6,19 +7,19 @@ use crate::model::{identifier, is_reserved};
 use crate::text::line_breaks;
 use squawk_syntax::{SourceFile, SyntaxKind};
 
-/// The most words of a statement that are given to the parser: it calls itself once for each level of nesting, and
-/// each word might be a level.
+/// The maximum number of tokens passed to the parser. The parser recurses once per nesting level, and each token could
+/// open a level.
 const WORDS_MAX: usize = 20_000;
-/// The longest statement that is given to the parser, bytes.
+/// The maximum length in bytes of a statement passed to the parser.
 const BYTES_MAX: usize = 1 << 20;
 
-/// Why a statement is not read, and on which of its lines (from 0).
+/// The reason why a statement could not be parsed. `line_offset` is the 0-based line within the statement.
 pub struct Trouble {
     pub line_offset: usize,
     pub reason: String,
 }
 
-/// The words of a statement, if it is one.
+/// Checks the syntax of a statement and returns its tokens.
 pub fn words(sql: &str) -> Result<Vec<Word<'_>>, Trouble> {
     if sql.len() > BYTES_MAX || rough_words(sql) > WORDS_MAX {
         return Err(Trouble {
@@ -85,11 +86,13 @@ fn merge_uescape<'a>(sql: &'a str, words: &mut Vec<Word<'a>>) {
     }
 }
 
-/// The most words of a statement that are tried as names.
+/// The maximum number of keywords per statement that are retried as identifiers.
 const NAMES_MAX: usize = 16;
 
-/// The parser takes some words for a part of the grammar that the server takes for names: `exclude boolean`, `WHERE current`. So
-/// the word at an error, or before it, is tried as a name; all others stay where they are.
+/// Retries a failed parse, treating the word at or before each error as an identifier.
+///
+/// The parser treats some words as keywords that the server accepts as names, as in `exclude boolean` or `WHERE
+/// current`. The placeholder has the same length, so all token offsets stay valid.
 fn names_for_words(sql: &str) -> Option<squawk_syntax::Parse<SourceFile>> {
     let mut tried = sql.to_owned();
     for _ in 0..NAMES_MAX {
@@ -108,7 +111,7 @@ fn names_for_words(sql: &str) -> Option<squawk_syntax::Parse<SourceFile>> {
                 !is_reserved(&word) && word.bytes().any(|byte| byte != b'x')
             })
             .map(|(from, to)| format!("{}{}{}", &tried[..from], "x".repeat(to - from), &tried[to..]))
-            // One that moves the error on, or ends it.
+            // Accept the substitution that removes the error or moves it forward.
             .find(|sql| {
                 let parse = SourceFile::parse(sql);
                 parse
@@ -121,7 +124,7 @@ fn names_for_words(sql: &str) -> Option<squawk_syntax::Parse<SourceFile>> {
     None
 }
 
-/// Where the plain word ends and begins that is at `at`.
+/// Returns the byte range of the unquoted word at offset `at`.
 fn word_at(sql: &str, at: usize) -> Option<(usize, usize)> {
     let is_word = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
     let bytes = sql.as_bytes();
@@ -179,7 +182,7 @@ fn rough_words(sql: &str) -> usize {
     count
 }
 
-/// `:name`, `:'name'` or `:"name"`, and not a `::cast`.
+/// Returns whether `sql` contains `:name`, `:'name'` or `:"name"`, as opposed to a `::cast`.
 fn has_psql_variable(sql: &str) -> bool {
     let bytes = sql.as_bytes();
     bytes.windows(2).enumerate().any(|(at, pair)| {

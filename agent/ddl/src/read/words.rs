@@ -1,13 +1,13 @@
-//! The words of a statement, and a cursor over them.
+//! The tokens of a statement, and a cursor over them.
 
 use super::calls::calls;
 use crate::model::{Expr, identifier};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WordKind {
-    /// A keyword or a plain name.
+    /// A keyword or an unquoted identifier.
     Plain,
-    /// `"Name"`.
+    /// A quoted identifier, such as `"Name"`.
     Quoted,
     String,
     Number,
@@ -17,10 +17,10 @@ pub enum WordKind {
 #[derive(Debug, Clone)]
 pub struct Word<'a> {
     pub text: &'a str,
-    /// Folded: what PostgreSQL takes a name to be; for keywords, in lower case.
+    /// For an identifier, the name as PostgreSQL stores it. For other tokens, the text in lowercase.
     pub folded: String,
     pub kind: WordKind,
-    /// Where it begins in the statement, bytes.
+    /// The byte offset in the statement.
     pub start: usize,
 }
 
@@ -62,7 +62,7 @@ impl<'a> Word<'a> {
     }
 }
 
-/// A place in the words of a statement, and the words up to an end.
+/// A position in a slice of a statement's tokens.
 #[derive(Clone, Copy)]
 pub struct Cursor<'w, 'a> {
     sql: &'a str,
@@ -75,7 +75,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
         Cursor { sql, words, at: 0 }
     }
 
-    /// A cursor of its own over some of the words.
+    /// Returns a new cursor over a slice of the same statement's tokens.
     pub fn over(&self, words: &'w [Word<'a>]) -> Cursor<'w, 'a> {
         Cursor {
             sql: self.sql,
@@ -102,7 +102,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
         word
     }
 
-    /// Whether the next words are these, separated by spaces.
+    /// Returns whether the next tokens match the space-separated sequence.
     pub fn at(&self, words: &str) -> bool {
         words
             .split(' ')
@@ -110,7 +110,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
             .all(|(ahead, word)| self.words.get(self.at + ahead).is_some_and(|next| next.is(word)))
     }
 
-    /// Goes past these words if they are next.
+    /// Consumes the space-separated sequence if it comes next.
     pub fn eat(&mut self, words: &str) -> bool {
         let found = self.at(words);
         if found {
@@ -119,12 +119,12 @@ impl<'w, 'a> Cursor<'w, 'a> {
         found
     }
 
-    /// Goes past the first of these alternatives that is next.
+    /// Consumes the first alternative that matches.
     pub fn eat_any(&mut self, alternatives: &[&str]) -> bool {
         alternatives.iter().any(|words| self.eat(words))
     }
 
-    /// Goes past words until one of these is next, outside of parentheses; the words passed.
+    /// Consumes and returns the tokens before the first of `stops` that is outside parentheses.
     pub fn until(&mut self, stops: &[&str]) -> &'w [Word<'a>] {
         let begin = self.at;
         while !self.done() && !stops.iter().any(|stop| self.at(stop)) {
@@ -133,7 +133,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
         &self.words[begin..self.at]
     }
 
-    /// Goes past one word, or past a whole pair of parentheses.
+    /// Consumes one token or a whole parenthesized group.
     pub fn step_over(&mut self) {
         if self.at("(") {
             self.parens();
@@ -142,7 +142,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
         }
     }
 
-    /// What is inside the parentheses that begin here; empty if none do.
+    /// Consumes a parenthesized group and returns its contents. Returns an empty slice if the next token is not `(`.
     pub fn parens(&mut self) -> &'w [Word<'a>] {
         if !self.at("(") {
             return &[];
@@ -162,7 +162,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
         &self.words[begin.min(self.at)..self.at]
     }
 
-    /// The rest, cut at commas outside of parentheses.
+    /// Splits the remaining tokens at commas outside parentheses.
     pub fn list(&self) -> Vec<Cursor<'w, 'a>> {
         let mut parts = Vec::new();
         let mut rest = *self;
@@ -174,7 +174,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
         parts
     }
 
-    /// The text of some words of this statement.
+    /// Returns the source text that the tokens span.
     pub fn text(&self, words: &[Word<'a>]) -> String {
         match (words.first(), words.last()) {
             (Some(first), Some(last)) => self
@@ -186,7 +186,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
         }
     }
 
-    /// Some words as an expression.
+    /// Builds an expression from the tokens.
     pub fn expr(&self, words: &[Word<'a>]) -> Expr {
         let mut expr = Expr {
             sql: self.text(words),

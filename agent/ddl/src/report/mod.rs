@@ -1,4 +1,4 @@
-//! The answer in the forms that people and programs read.
+//! Formats lint results as text, JSON, GitHub annotations or SARIF.
 
 use crate::lint::{Judged, JudgedFile, Remark};
 use crate::model::{Act, Name};
@@ -8,7 +8,7 @@ use crate::verdict::Severity;
 use serde_json::{Map, Value, json};
 use std::fmt::Write;
 
-/// What could not be read, in a statement: its line and why.
+/// Returns the line and reason if the statement could not be parsed.
 #[must_use]
 pub fn unread(judged: &Judged) -> Option<(usize, &str)> {
     match &judged.statement.act {
@@ -17,7 +17,7 @@ pub fn unread(judged: &Judged) -> Option<(usize, &str)> {
     }
 }
 
-/// What a reader should know though nothing is wrong with it.
+/// Returns the file's remarks and one for each psql meta-command, sorted by line.
 fn remarks_of(file: &JudgedFile) -> Vec<Remark> {
     let commands = file
         .statements
@@ -34,7 +34,7 @@ fn remarks_of(file: &JudgedFile) -> Vec<Remark> {
     remarks
 }
 
-/// The document for programs; with several files each statement carries its file.
+/// Formats the results as JSON. Each entry names its file.
 #[must_use]
 pub fn json(files: &[JudgedFile]) -> Value {
     let mut statements = Vec::new();
@@ -84,7 +84,7 @@ pub fn json(files: &[JudgedFile]) -> Value {
     json!({"statements": statements, "unreadable": unreadable, "remarks": remarks})
 }
 
-/// For people.
+/// Formats the results as human-readable text.
 #[must_use]
 pub fn text(files: &[JudgedFile]) -> String {
     let mut out = String::new();
@@ -153,7 +153,7 @@ fn level(severity: Severity) -> &'static str {
     }
 }
 
-/// Annotations as GitHub's runners read them from standard output.
+/// Formats the results as GitHub Actions annotations, for standard output.
 #[must_use]
 pub fn github(files: &[JudgedFile]) -> String {
     let mut out = String::new();
@@ -202,7 +202,7 @@ fn escaped(text: &str) -> String {
     text.replace('%', "%25").replace('\r', "%0D").replace('\n', "%0A")
 }
 
-/// SARIF 2.1.0, for code scanning.
+/// Formats the results as SARIF 2.1.0, for code scanning.
 #[must_use]
 pub fn sarif(files: &[JudgedFile]) -> Value {
     let level = |severity| match severity {

@@ -1,4 +1,4 @@
-//! About columns.
+//! Lint rules for columns.
 
 use super::Rule;
 use crate::verdict::Severity;

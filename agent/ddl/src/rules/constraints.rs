@@ -1,4 +1,4 @@
-//! About constraints.
+//! Lint rules for constraints.
 
 use super::Rule;
 use crate::verdict::Severity;

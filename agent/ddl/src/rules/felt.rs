@@ -1,6 +1,6 @@
-//! What users notice of a finding whose message says only what the server does.
+//! Describes the impact of a finding on users, for messages that state only what the server does.
 
-/// The sentence that follows such a message; empty where there is nothing to add.
+/// Returns the sentence to append to the rule's message, or an empty string if there is none.
 #[must_use]
 pub fn felt(rule: &str) -> &'static str {
     match rule {

@@ -1,4 +1,4 @@
-//! The rules: what each looks for, in two sentences, with an example that a server has confirmed.
+//! The lint rules. Each has a short explanation and an example that tests verify against real servers.
 
 mod columns;
 mod constraints;
@@ -12,23 +12,24 @@ pub use reference::reference;
 use crate::verdict::Severity;
 use std::sync::LazyLock;
 
-/// A rule.
+/// A lint rule.
 #[derive(Debug)]
 pub struct Rule {
-    /// `H45`.
+    /// The rule ID, such as `H45`.
     pub id: &'static str,
     pub name: &'static str,
-    /// What a finding has by default; `None`: known to be harmless, nothing is said.
+    /// The default severity of findings. `None` marks a harmless statement, which produces no finding.
     pub severity: Option<Severity>,
     pub title: &'static str,
     pub explanation: &'static str,
-    /// A schema, and a statement on it to which the rule applies.
+    /// SQL that creates the schema on which `example` runs.
     pub setup: &'static str,
-    /// Empty where the rule is about several statements, or about what only a server knows.
+    /// A statement that triggers the rule. Empty if the rule involves several statements or the state of a running
+    /// server.
     pub example: &'static str,
 }
 
-/// The rule with an id or a name, in any case.
+/// Finds a rule by ID or name, ignoring case.
 #[must_use]
 pub fn find(word: &str) -> Option<&'static Rule> {
     RULES
@@ -37,7 +38,7 @@ pub fn find(word: &str) -> Option<&'static Rule> {
         .find(|rule| rule.id.eq_ignore_ascii_case(word) || rule.name.eq_ignore_ascii_case(word))
 }
 
-/// All of them, in order.
+/// All rules, ordered by ID.
 pub static RULES: LazyLock<Vec<&'static Rule>> = LazyLock::new(|| {
     columns::RULES
         .iter()

@@ -1,4 +1,4 @@
-//! About indexes, partitions and the rest.
+//! Lint rules for indexes, partitions, other objects and transactions.
 
 use super::Rule;
 use crate::verdict::Severity;

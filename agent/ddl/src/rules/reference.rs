@@ -1,3 +1,5 @@
+//! Generates the rule reference in `docs/ddl-rules.md`.
+
 use super::RULES;
 use crate::verdict::Severity;
 use std::fmt::Write;
@@ -38,7 +40,7 @@ fn wrap(paragraph: &str) -> String {
     lines.join("\n")
 }
 
-/// The page `docs/ddl-rules.md`.
+/// Returns the contents of `docs/ddl-rules.md`.
 #[must_use]
 pub fn reference() -> String {
     let mut page = HEAD.to_owned();

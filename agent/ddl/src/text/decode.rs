@@ -1,12 +1,12 @@
-//! What encodings a file of SQL may have.
+//! Decodes SQL files in UTF-8 or UTF-16.
 
 use super::line_breaks;
 use thiserror::Error;
 
-/// The longest file that is read, bytes. A longer one is a dump of data, not a change of a schema.
+/// The maximum file size in bytes. A larger file is a data dump rather than a schema change.
 pub const BYTES_MAX: usize = 256 << 20;
 
-/// Why a file is no text.
+/// The reason why a file could not be decoded as text.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum Unreadable {
     #[error(
@@ -26,7 +26,7 @@ pub enum Unreadable {
 }
 
 impl Unreadable {
-    /// The line on which reading ended, from 1.
+    /// Returns the 1-based line at which decoding failed.
     #[must_use]
     pub fn line(&self) -> usize {
         match self {
@@ -39,7 +39,7 @@ impl Unreadable {
 /// Decodes UTF-8 with or without a byte order mark, and UTF-16 with one.
 ///
 /// # Errors
-/// The bytes are neither, or too many.
+/// Fails if the input is too large, is in neither encoding, or contains a NUL character.
 pub fn decode(bytes: &[u8]) -> Result<String, Unreadable> {
     if bytes.len() > BYTES_MAX {
         return Err(Unreadable::TooLong);

@@ -1,11 +1,11 @@
-//! How tools of migration name their files, and how they mark the way back in them: goose, dbmate, sql-migrate, node-pg-migrate, shmig,
-//! MyBatis, tern, golang-migrate, sqlx, Diesel, Flyway, yoyo, Sqitch.
+//! Recognizes how migration tools order their files and mark down migrations. Covers goose, dbmate, sql-migrate,
+//! node-pg-migrate, shmig, MyBatis, tern, golang-migrate, sqlx, Diesel, Flyway, yoyo and Sqitch.
 
 use super::{NEWLINE, lines};
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
-/// What stands behind `--` where the way back begins, in lower case.
+/// Comments, in lowercase and without `--`, that start a down migration section.
 const BACK: [&str; 7] = [
     "+goose down",
     "migrate:down",
@@ -15,7 +15,7 @@ const BACK: [&str; 7] = [
     "//@undo",
     "create above / drop below",
 ];
-/// Where the way forward begins again.
+/// Comments that start an up migration section.
 const FORWARD: [&str; 5] = [
     "+goose up",
     "migrate:up",
@@ -23,11 +23,11 @@ const FORWARD: [&str; 5] = [
     "up migration",
     "==== up ====",
 ];
-/// What the way back is called in the names of files and folders.
+/// Words that identify a down migration in a file or directory name.
 const BACK_NAMES: [&str; 4] = ["down", "undo", "rollback", "revert"];
 
-/// The script without the way back, and the lines on which that begins, from 1. What is left out becomes spaces, so that
-/// everything else stays where it is.
+/// Returns the script without its down migration sections, and the 1-based lines at which they start. Removed text is
+/// replaced with spaces, so offsets and line numbers are preserved.
 #[must_use]
 pub fn forward(script: &str) -> (Cow<'_, str>, Vec<usize>) {
     let mut kept = String::new();
@@ -73,8 +73,10 @@ fn is_mark(line: &str, marks: &[&str]) -> bool {
     })
 }
 
-/// Whether a file or folder of this name takes a migration back. `is_beside` says whether another name is in the same folder:
-/// `x_down.sql` is the way back only where `x_up.sql` or `x.sql` is the way there, for it may be about what is shut down.
+/// Returns whether a file or directory name denotes a down migration.
+///
+/// `is_beside` reports whether a name exists in the same directory. `x_down.sql` counts only if `x_up.sql` or `x.sql`
+/// exists, because the name could be an ordinary one such as `shut_down.sql`.
 #[must_use]
 pub fn takes_back(name: &str, is_beside: impl Fn(&str) -> bool) -> bool {
     let stem = stem(name);
@@ -101,8 +103,8 @@ fn stem(name: &str) -> &str {
     }
 }
 
-/// The order in which migrations are run: by version where names have one, so `V2__a`, `V2.1__b`, `V10__c`; Flyway's repeatable
-/// ones (`R__views`) behind all others.
+/// Compares file names in execution order. Versioned names sort by version (`V2__a`, `V2.1__b`, `V10__c`), and Flyway's
+/// repeatable migrations (`R__views`) come last.
 #[must_use]
 pub fn order(left: &str, right: &str) -> Ordering {
     Place::of(left)
@@ -110,8 +112,8 @@ pub fn order(left: &str, right: &str) -> Ordering {
         .then_with(|| left.cmp(right))
 }
 
-/// The names of the scripts that a `sqitch.plan` runs, in its order. A change that was reworked has its earlier script under the tag
-/// behind that one: `name@tag`.
+/// Returns the script names of a `sqitch.plan` in execution order. The earlier script of a reworked change is named
+/// `name@tag`, after the last tag before the rework.
 #[must_use]
 pub fn sqitch_order(plan: &str) -> Vec<String> {
     let mut order: Vec<String> = Vec::new();
@@ -134,7 +136,7 @@ pub fn sqitch_order(plan: &str) -> Vec<String> {
     order
 }
 
-/// Digits that may be longer than any integer: how many there are without the zeros before them, then which.
+/// A sortable number of any length: the digit count without leading zeros, then the digits.
 type Number<'a> = (usize, Cow<'a, str>);
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -142,7 +144,7 @@ struct Place<'a> {
     repeatable: bool,
     prefix: &'a str,
     version: Vec<Number<'a>>,
-    /// What follows: text and the number behind it, again and again.
+    /// The remainder of the name, as pairs of text and the number that follows it.
     rest: Vec<(&'a str, Number<'a>)>,
 }
 
@@ -160,7 +162,7 @@ impl<'a> Place<'a> {
             rest = behind;
             let next = behind.strip_prefix(['.', '_', '-']).unwrap_or_default();
             let part = next.trim_start_matches(|c: char| c.is_ascii_digit());
-            // `1_2fa`: the 2 belongs to a word.
+            // In `1_2fa`, the 2 is part of a word, not of the version.
             if part.len() == next.len() || part.starts_with(char::is_alphanumeric) {
                 break;
             }
@@ -182,7 +184,7 @@ impl<'a> Place<'a> {
     }
 }
 
-/// `2017-08-31-230457` at the beginning, which is the number 20170831230457 to Diesel, and what is behind it.
+/// Parses a leading Diesel timestamp. `2017-08-31-230457` becomes `20170831230457`. Also returns the rest of the name.
 fn diesel(name: &str) -> Option<(String, &str)> {
     const LENGTH: usize = "2017-08-31-230457".len();
     let (stamp, behind) = name.split_at_checked(LENGTH)?;

@@ -1,4 +1,4 @@
-//! From bytes to single statements, each with the line it begins on.
+//! Decodes script files and splits them into statements with line numbers.
 
 mod decode;
 mod lines;

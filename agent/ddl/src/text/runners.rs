@@ -1,27 +1,27 @@
-//! Which tool runs a file, as far as the file or its name tells, and whether it does so in a transaction.
+//! Detects from a file's comments or name which migration tool runs it, and whether the tool wraps it in a transaction.
 
-/// How a tool runs a file.
+/// Describes how a migration tool runs a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Runner {
     pub holds: Holds,
-    /// Who does so, and how to have it run without; put behind what is said of a CONCURRENTLY.
+    /// Names the tool and explains how to disable its transaction. Appended to findings about CONCURRENTLY.
     pub said: &'static str,
-    /// Only some versions of the tool do so.
+    /// Whether only some versions of the tool use a transaction.
     pub doubt: bool,
 }
 
-/// What is one transaction.
+/// The condition under which a tool runs a file as one transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Holds {
-    /// The whole file.
+    /// For every file.
     Always,
-    /// The whole file, unless it is one statement: several that are sent at once are a transaction.
+    /// If the file has several statements, because statements sent together form an implicit transaction.
     Several,
-    /// The whole file, unless no statement of it can be in one.
+    /// Unless every statement must run outside a transaction.
     Mixed,
 }
 
-/// A tool, the beginnings of comments by which it is known, and those that keep a file out of a transaction.
+/// The comment prefixes that identify a tool, and those that disable its transaction.
 struct Marks {
     known: &'static [&'static str],
     off: &'static [&'static str],
@@ -85,10 +85,10 @@ const MARKS: [Marks; 11] = [
         said: " Drizzle runs all new files in one transaction.",
     },
 ];
-/// Marks of tools whose files are known by nothing else, or by their names.
+/// Markers that disable the transaction, for tools that are recognized only by file name or not at all.
 const OFF: [&str; 3] = ["no-transaction", "atlas:txmode none", "evolve-tx-off"];
 
-/// The tool that runs a file in a transaction; `None` where none is known to.
+/// Returns the tool that runs this file in a transaction, or `None` if there is no sign of one.
 #[must_use]
 pub fn runner(path: &str, text: &str) -> Option<Runner> {
     let comments: Vec<String> = super::lines(text)

@@ -1,40 +1,40 @@
-//! Cuts a script into statements the way psql does, so that a broken one does not spoil the next.
+//! Splits a script into statements as psql does, so that a syntax error in one statement does not affect the next.
 
 use super::{NEWLINE, line_breaks, lines};
 
-/// A part of a script.
+/// One statement or psql meta-command of a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece<'a> {
-    /// The line its first word is on, from 1.
+    /// The 1-based line of the first token.
     pub line: usize,
-    /// Where it begins in the script, bytes.
+    /// The byte offset in the script.
     pub start: usize,
-    /// Where it ends, behind its semicolon, bytes.
+    /// The byte offset after the semicolon.
     pub end: usize,
-    /// Without the semicolon.
+    /// The text without the semicolon.
     pub text: &'a str,
     pub kind: PieceKind,
-    /// Comments before it, in it, and behind it on its last line.
+    /// The comments before the statement, inside it, and after it on its last line.
     pub comments: Vec<Comment<'a>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PieceKind {
     Sql,
-    /// A command to psql: `\i`, `\connect`, `\gexec`.
+    /// A psql meta-command, such as `\i`, `\connect` or `\gexec`.
     Meta,
-    /// A quotation or a comment that never ends; what it is.
+    /// An unterminated string, identifier or comment, with a description of which.
     Unended(&'static str),
 }
 
-/// A comment without its marks.
+/// A comment without its delimiters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Comment<'a> {
     pub line: usize,
     pub text: &'a str,
 }
 
-/// Cuts `script` into its pieces. The rows behind `COPY ... FROM STDIN` are left out.
+/// Splits `script` into statements. The data rows after `COPY ... FROM STDIN` are skipped.
 #[must_use]
 pub fn split(script: &str) -> Vec<Piece<'_>> {
     Splitter {
@@ -55,13 +55,13 @@ struct Splitter<'a> {
     comments: Vec<Comment<'a>>,
 }
 
-/// What is known of the statement that is being read.
+/// The state of the statement that is being scanned.
 #[derive(Default)]
 struct Reading {
     start: usize,
     line: usize,
     parens: usize,
-    /// The first words, as psql looks at them to find `BEGIN ATOMIC` bodies.
+    /// The first four words, which psql uses to detect function definitions with a `BEGIN ATOMIC` body.
     words: Vec<String>,
     begins: usize,
     copy_words: Vec<String>,
@@ -76,7 +76,7 @@ impl<'a> Splitter<'a> {
         self.script.get(self.at..).unwrap_or_default()
     }
 
-    /// Goes on to `to`, counting lines.
+    /// Advances to offset `to`, counting lines.
     fn go(&mut self, to: usize) {
         let to = to.min(self.script.len());
         self.line += line_breaks(self.script.as_bytes(), self.at..to);
@@ -183,7 +183,7 @@ impl<'a> Splitter<'a> {
         self.pieces
     }
 
-    /// Whether the string that begins here takes backslashes: `E'...'`.
+    /// Returns whether the string that starts here is an `E'...'` string, with backslash escapes.
     fn escapes(&self) -> bool {
         let before = &self.script.as_bytes()[..self.at];
         matches!(before.last(), Some(b'e' | b'E'))
@@ -199,7 +199,7 @@ impl<'a> Splitter<'a> {
             line: self.line,
             text: self.script.get(from..to).unwrap_or_default().trim(),
         };
-        // Behind a statement on its last line, a comment is that statement's.
+        // A comment on the same line as the end of a statement belongs to that statement.
         if !inside
             && self.comments.is_empty()
             && let Some(last) = self.pieces.last_mut()
@@ -267,7 +267,7 @@ impl<'a> Splitter<'a> {
         }
     }
 
-    /// The rows of a COPY end with `\.` on a line of its own.
+    /// Skips the data rows of a COPY, which end with `\.` on its own line.
     fn skip_rows(&mut self) {
         self.go(self.line_end());
         for row in lines(self.rest()) {
@@ -303,7 +303,8 @@ fn is_word(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || byte >= 0x80
 }
 
-/// Notes a word, for what ends a statement: psql counts `BEGIN`, `CASE` and `END` in the bodies of functions.
+/// Records a word to determine where the statement ends. Like psql, it counts `BEGIN`, `CASE` and `END` in function
+/// bodies.
 fn word(reading: &mut Reading, word: &str) {
     let word = word.to_ascii_lowercase();
     let makes_function = {
@@ -336,7 +337,7 @@ fn copies_from_stdin(words: &[String]) -> bool {
         .any(|pair| pair[0] == "from" && pair[1] == "stdin")
 }
 
-/// The length of the quotation at the beginning of `text`.
+/// Returns the length of the quoted token at the start of `text`, or `None` if it is unterminated.
 fn quoted(text: &str, quote: u8, escapes: bool) -> Option<usize> {
     let bytes = text.as_bytes();
     let mut at = 1;

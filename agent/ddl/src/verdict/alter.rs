@@ -1,4 +1,4 @@
-//! ALTER TABLE, action by action.
+//! Analyzes ALTER TABLE, one subcommand at a time.
 
 use super::lock::LockMode::{AccessExclusive, AccessShare, Share, ShareRowExclusive, ShareUpdateExclusive};
 use super::recipe::{IN_TRANSACTION, Instead, Recipe, leaves_alone, names_of};
@@ -6,7 +6,7 @@ use super::retype::SIDE_BY_SIDE;
 use super::{Judge, LockMode, Severity, left_as_it_is};
 use crate::model::{Act, AlteredKind, ConstraintKind, Name, TableAction, TablePart, identifier, quote};
 
-/// What one action does to its table.
+/// The effect of one subcommand on its table.
 pub(super) struct Effect {
     pub lock: LockMode,
     pub rewrite: bool,
@@ -67,7 +67,8 @@ impl Judge<'_> {
                 self.action(&table, part)
             };
             strongest = strongest.max(Some(effect.lock));
-            // Triggers, storage parameters and names are the parent's own; the rest reaches every child.
+            // Some subcommands, such as renames and storage parameters, affect only the parent. The rest recurse to
+            // every child.
             let reaches = match &part.action {
                 TableAction::AttachPartition { .. }
                 | TableAction::DetachPartition { .. }
@@ -120,8 +121,8 @@ impl Judge<'_> {
         }
     }
 
-    /// Puts a safer form in the statement's place: what comes first, one ALTER TABLE with all its actions, what comes last.
-    /// Or says why not, where the danger is told.
+    /// Combines the subcommands' safer forms into one fix: preparatory statements, a single ALTER TABLE, and follow-up
+    /// statements. If that is impossible, appends the reason to the findings.
     fn replace(&mut self, table: &Name, if_exists: bool, parts: &[(&TablePart, Instead, Option<usize>)]) {
         let mut whole = Recipe::default();
         let mut why_not = None;

@@ -1,14 +1,14 @@
-//! Columns that are added and filled while everybody works, as SQL.
+//! Generates SQL that adds and backfills a column without blocking other sessions for long.
 
 use super::Judge;
 use super::retype::SIDE_BY_SIDE;
 use crate::model::{Column, ConstraintKind, Expr, Generated, Name, TypeName, identifier, quote};
 
-/// Stands before an UPDATE of all rows.
+/// The comment that precedes an UPDATE of all rows.
 const IN_BATCHES: &str = "-- in batches, each committed:";
 
 impl Judge<'_> {
-    /// The column with all that its definition says, in steps of which none stops anybody for long.
+    /// Returns SQL that adds the column with its default and constraints, in steps that each hold locks only briefly.
     pub(super) fn column_in_steps(&mut self, table: &Name, column: &Column, costly_default: bool) -> String {
         self.names.columns.push(column.name.clone());
         let name = quote(&column.name);
@@ -30,7 +30,7 @@ impl Judge<'_> {
             .constraints
             .iter()
             .any(|constraint| matches!(constraint.kind, ConstraintKind::NotNull { .. }));
-        // Whether no row has a NULL from the beginning, and whether none may have one in the end.
+        // Track whether every row has a value from the start, and whether the column must end up NOT NULL.
         let (mut full, mut full_at_last) = (false, not_null);
         let mut steps = Vec::new();
         if column.ty.is_serial() || column.generated == Some(Generated::Identity) {
@@ -71,7 +71,7 @@ impl Judge<'_> {
             steps
                 .push("-- add the domain's constraint as a CHECK ... NOT VALID, then VALIDATE it".to_owned());
         }
-        // A primary key makes its column NOT NULL on its own way.
+        // The steps for a primary key already make its column NOT NULL.
         let primary = column
             .constraints
             .iter()
@@ -101,7 +101,7 @@ impl Judge<'_> {
         steps.join("\n")
     }
 
-    /// A trigger that gives the column its value in every row that is written.
+    /// Returns SQL for a trigger that sets the column on every write.
     fn kept_by_trigger(&self, table: &Name, column: &str, value: &str) -> Vec<String> {
         let function = table.beside(format!("{}_{column}", table.name));
         vec![
@@ -113,7 +113,8 @@ impl Judge<'_> {
         ]
     }
 
-    /// A new column beside the old one, kept equal by a trigger, filled in batches, then swapped.
+    /// Returns SQL that changes a column's type through a shadow column, which is synchronized by a trigger, backfilled
+    /// in batches, and then swapped in.
     pub(super) fn shadow_column(
         &self,
         table: &Name,
@@ -147,8 +148,8 @@ impl Judge<'_> {
         steps.join("\n")
     }
 
-    /// In place of a generated column whose expression changes: a plain one that a trigger keeps. Nothing where its type is not
-    /// known.
+    /// Returns SQL that replaces a generated column with a plain column maintained by a trigger. The result is empty if
+    /// the column's type is unknown.
     pub(super) fn column_with_value(&self, table: &Name, column: &str, value: &Expr) -> String {
         let Some(ty) = self
             .catalog
@@ -181,7 +182,8 @@ fn filling(table: &Name, column: &str, value: &str) -> String {
     format!("{IN_BATCHES}\nUPDATE {table} SET {column} = {value} WHERE {column} IS NULL;")
 }
 
-/// The expression sees the row as a table of the same name, as it is written for one.
+/// Returns the trigger function. It aliases `NEW` to the table's name, so that column references in the expression
+/// still resolve.
 fn keeper(create: &str, function: &Name, table: &Name, column: &str, value: &str) -> String {
     let mark = if value.contains("$$") { "$keep$" } else { "$$" };
     format!(

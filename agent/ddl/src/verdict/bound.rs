@@ -1,14 +1,16 @@
-//! Whether the CHECKs of a table say no less than the bound of a partition (the server then attaches it unread), or that none of its
-//! rows lies within the bound (it then leaves a default partition unread).
+//! Compares a table's CHECK constraints with a partition bound.
 //!
-//! Only what is plain is compared: one key column, and conditions joined by AND that hold it against constants of its own
-//! type. Where more is said the server may see a proof that is not seen here; never the other way round.
+//! If the constraints imply the bound, the server attaches the table without scanning it. If they exclude the bound,
+//! the server skips the scan of a default partition.
+//!
+//! Only simple cases are handled: one key column, and AND-ed comparisons with constants of the column's type. The
+//! server may find a proof that this module misses, but never the reverse.
 
 use crate::model::{Expr, TypeName, quote};
 use crate::read::{Word, WordKind, with_words};
 use std::cmp::Ordering;
 
-/// A constant.
+/// A constant in a bound or condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Value {
     Number(i128),
@@ -18,22 +20,22 @@ enum Value {
 /// A partition's bound on its one key column.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Bound {
-    /// From the first, included, to the second, excluded; `None`: without limit.
+    /// An inclusive lower and an exclusive upper limit. `None` is unbounded.
     Range(Option<Limit>, Option<Limit>),
     List(Vec<Limit>),
 }
 
-/// An end of a range, or an element of a list.
+/// A limit of a range, or an element of a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Limit(Value);
 
-/// What conditions that all hold say of the column.
+/// The values that a set of conditions allows in the key column.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 struct Known {
     not_null: bool,
-    /// It is at least this, or more than it.
+    /// The lower limit, and whether it is inclusive.
     least: Option<(Value, Included)>,
-    /// It is at most this, or less than it.
+    /// The upper limit, and whether it is inclusive.
     most: Option<(Value, Included)>,
     one_of: Option<Vec<Value>>,
 }
@@ -41,7 +43,7 @@ struct Known {
 type Included = bool;
 
 impl Value {
-    /// `None`: it cannot be told here, for it is a matter of types or of collations.
+    /// Returns `None` if the order depends on the type or collation.
     fn compare(&self, other: &Value) -> Option<Ordering> {
         match (self, other) {
             (Value::Number(one), Value::Number(other)) => Some(one.cmp(other)),
@@ -52,7 +54,7 @@ impl Value {
     }
 }
 
-/// A date or a time of day of one, such that later ones are greater.
+/// Normalizes an ISO date or timestamp so that text order equals chronological order.
 fn moment(text: &str) -> Option<String> {
     let shape: String = text
         .chars()
@@ -66,7 +68,7 @@ fn moment(text: &str) -> Option<String> {
 }
 
 impl Bound {
-    /// The bound of `FOR VALUES ...`; `None` for what is not compared: DEFAULT, hashes, several columns.
+    /// Parses `FOR VALUES ...`. Returns `None` for DEFAULT, hash and multicolumn bounds.
     pub(super) fn read(bound: &str) -> Option<Bound> {
         with_words("ALTER TABLE t ATTACH PARTITION p ", bound, Bound::of)?
     }
@@ -93,7 +95,8 @@ impl Bound {
         ))
     }
 
-    /// Whether rows for which all of `checks` hold lie within it. `not_null`: the column is.
+    /// Returns whether every row that satisfies `checks` is within the bound. `not_null` is whether the key column is
+    /// declared NOT NULL.
     pub(super) fn is_implied(
         &self,
         key: &str,
@@ -139,7 +142,7 @@ impl Bound {
         }
     }
 
-    /// Whether no row for which all of `checks` hold lies within it.
+    /// Returns whether every row that satisfies `checks` is outside the bound.
     pub(super) fn is_excluded(&self, key: &str, of: Option<&TypeName>, checks: &[&Expr]) -> bool {
         let known = Known::of(key, of, checks);
         match self {
@@ -167,16 +170,16 @@ impl Bound {
     }
 }
 
-/// The rows that a bound takes in on its one key column, as conditions that the server takes for a proof.
+/// SQL conditions for a single-column partition bound, in a form that the server accepts as proof.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Rows {
     pub within: String,
-    /// Those that it leaves to the default partition.
+    /// The condition for rows outside the bound, which belong in the default partition.
     pub outside: String,
 }
 
 impl Rows {
-    /// `None` for DEFAULT, hashes and several columns.
+    /// Returns `None` for DEFAULT, hash and multicolumn bounds.
     pub(super) fn of(bound: &str, key: &str) -> Option<Rows> {
         const BEFORE: &str = "ALTER TABLE t ATTACH PARTITION p ";
         let key = quote(key);
@@ -231,7 +234,8 @@ impl Rows {
     }
 }
 
-/// Whether two conditions are one but for parentheses and casts. Only for those of [`Rows`], which join their parts by one word.
+/// Returns whether two conditions are equal, ignoring parentheses and casts. This is valid only for the conditions of
+/// [`Rows`], which do not mix AND and OR.
 pub(super) fn same_condition(one: &str, other: &str) -> bool {
     let bare = |sql: &str| {
         with_words("SELECT ", sql, |words| {
@@ -255,7 +259,7 @@ impl Known {
     fn of(key: &str, of: Option<&TypeName>, checks: &[&Expr]) -> Known {
         let mut known = Known::default();
         for check in checks {
-            // A condition that cannot be read says nothing.
+            // A condition that cannot be parsed proves nothing.
             let _ = with_words("SELECT ", &check.sql, |words| known.all_of(words, key, of));
         }
         known
@@ -323,7 +327,7 @@ fn is_key(word: &Word<'_>, key: &str) -> bool {
     word.is_name() && word.folded == key
 }
 
-/// What stands between parentheses that embrace all of it.
+/// Returns the tokens inside a pair of parentheses that encloses all of `words`.
 fn inside<'w, 'a>(words: &'w [Word<'a>]) -> Option<&'w [Word<'a>]> {
     let [open, inner @ .., close] = words else {
         return None;
@@ -339,7 +343,7 @@ fn inside<'w, 'a>(words: &'w [Word<'a>]) -> Option<&'w [Word<'a>]> {
     (open.is("(") && close.is(")") && depth == 1).then_some(inner)
 }
 
-/// The parts between `by`, outside of parentheses; the AND of a BETWEEN does not count.
+/// Splits at each `by` outside parentheses, except the AND of a BETWEEN.
 fn split<'w, 'a>(words: &'w [Word<'a>], by: &str) -> Vec<&'w [Word<'a>]> {
     let (mut depth, mut betweens) = (0_i32, 0_u32);
     let outside = |word: &Word<'_>| {
@@ -369,7 +373,7 @@ fn strip<'w, 'a>(words: &'w [Word<'a>], first: &[&str]) -> Option<&'w [Word<'a>]
         .then_some(rest)
 }
 
-/// A constant of that type; `None` where it is none, or of another type, or where its own type is not known to be the column's.
+/// Parses a constant. Returns `None` if the tokens are not a constant, or are cast to a type other than the key's.
 fn constant(words: &[Word<'_>], of: Option<&TypeName>) -> Option<Value> {
     if let Some(inner) = inside(words) {
         return constant(inner, of);

@@ -1,4 +1,4 @@
-//! Columns: added, and made NOT NULL.
+//! Analyzes ADD COLUMN and SET NOT NULL.
 
 use super::alter::Effect;
 use super::lock::LockMode::{AccessExclusive, ShareRowExclusive};

@@ -1,4 +1,4 @@
-//! Constraints: added, validated, dropped.
+//! Analyzes adding, validating, altering and dropping constraints.
 
 use super::alter::Effect;
 use super::lock::LockMode::{
@@ -52,7 +52,7 @@ impl Judge<'_> {
                 let parent = self.catalog.resolve(parent);
                 self.lock(&parent, ShareRowExclusive);
                 self.unindexed_key(table, columns);
-                // Before 18 a partitioned table refuses a foreign key that is NOT VALID.
+                // Before PostgreSQL 18, a partitioned table cannot have a NOT VALID foreign key.
                 let by_parts = self.catalog.partitioned(table) && self.at.fix_version < 18;
                 if constraint.not_valid || constraint.not_enforced {
                     if by_parts && constraint.not_valid && self.at.version < 18 {
@@ -105,7 +105,7 @@ impl Judge<'_> {
         }
     }
 
-    /// Notes the danger of a constraint that is checked at once, with the way round.
+    /// Reports a constraint that is validated immediately, and returns the NOT VALID alternative.
     fn with_recipe(
         &mut self,
         table: &Name,
@@ -175,7 +175,7 @@ impl Judge<'_> {
         Effect::scanning(AccessExclusive)
     }
 
-    /// H80: a foreign key without an index makes each DELETE of the parent read the whole child.
+    /// Applies H80: without an index on a foreign key, each DELETE in the referenced table scans the referencing table.
     pub(super) fn unindexed_key(&mut self, table: &Name, columns: &[String]) {
         if !self.catalog.complete {
             return;
@@ -215,7 +215,7 @@ impl Judge<'_> {
         {
             self.lock(&parent.clone(), RowShare);
         }
-        // It reads every row, and nobody who reads or writes has to wait for that.
+        // Validation scans the table, but blocks neither reads nor writes.
         Effect::brief(ShareUpdateExclusive)
     }
 
@@ -285,7 +285,8 @@ impl Judge<'_> {
         }
     }
 
-    /// The same constraint anew, in one statement with the end of the old one, and its rows read without stopping anybody.
+    /// Returns SQL that drops a constraint and adds it again as NOT VALID in one statement, and then validates it
+    /// without blocking.
     pub(super) fn again(&mut self, table: &Name, constraint: &Constraint) -> Recipe {
         let mut recipe = self.not_valid_first(table, constraint);
         let name = self.catalog.constraint_name(table, constraint, &self.names);

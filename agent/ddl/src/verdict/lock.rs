@@ -1,3 +1,5 @@
+//! PostgreSQL's table lock modes.
+
 use std::fmt;
 
 /// The modes of PostgreSQL's table locks, weakest first.
@@ -14,7 +16,7 @@ pub enum LockMode {
 }
 
 impl LockMode {
-    /// From LOCK TABLE's words, in lower case.
+    /// Parses the lowercase mode name of a LOCK TABLE statement.
     #[must_use]
     pub fn of_words(words: &str) -> Option<LockMode> {
         Some(match words {
@@ -30,7 +32,7 @@ impl LockMode {
         })
     }
 
-    /// What others cannot do meanwhile.
+    /// Describes the operations that this mode blocks.
     #[must_use]
     pub fn blocks(self) -> &'static str {
         match self {
@@ -41,7 +43,7 @@ impl LockMode {
     }
 }
 
-/// As in `pg_locks.mode`.
+/// Formats the mode as in `pg_locks.mode`.
 impl fmt::Display for LockMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

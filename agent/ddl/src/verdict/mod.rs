@@ -1,4 +1,5 @@
-//! What one statement does to a schema that is in use: its locks, its rewrites, its scans, and what is wrong with it.
+//! Analyzes one statement against a schema that is in use. It determines the locks, table rewrites and scans, and
+//! reports the risks as findings.
 
 mod alter;
 mod beside;
@@ -19,7 +20,7 @@ use crate::model::{Act, Name, Statement};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How bad a finding is.
+/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
@@ -28,51 +29,53 @@ pub enum Severity {
     Danger,
 }
 
-/// One thing that is wrong with a statement.
+/// A risk or problem in a statement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// `H45`.
+    /// The rule ID, such as `H45`.
     pub rule: &'static str,
     pub severity: Severity,
     pub message: String,
-    /// SQL that does it more safely; empty if there is none.
+    /// A safer alternative as SQL, or empty if there is none.
     pub safe: String,
 }
 
-/// What is known of one statement.
+/// The result of analyzing one statement.
 #[derive(Debug, Clone, Default)]
 pub struct Verdict {
-    /// The strongest lock on each relation that was there before, and on indexes that the statement names.
+    /// The strongest lock on each existing relation, and on indexes that the statement names.
     pub locks: BTreeMap<Name, LockMode>,
-    /// Relations in use whose file is written anew.
+    /// Existing relations that are rewritten.
     pub rewrites: BTreeSet<Name>,
-    /// Relations in use that are read whole while writes or reads to them wait.
+    /// Existing relations that are scanned while reads or writes are blocked.
     pub scans: BTreeSet<Name>,
     pub findings: Vec<Finding>,
-    /// Statements that do the same safely, where that needs no judgement.
+    /// Equivalent safe statements, if the replacement can be made automatically.
     pub fix: Option<Vec<String>>,
-    /// A relation that an earlier file of the set makes: what is said of it counts if that file has been deployed.
+    /// An affected relation that an earlier file creates. The findings about it apply only if that file is already
+    /// deployed.
     pub earlier: Option<Name>,
 }
 
-/// What a statement is judged by, besides its text.
+/// The server version and session state under which a statement is analyzed.
 #[derive(Debug, Clone, Copy)]
 pub struct Circumstances {
     /// The server's major version, 13 to 18.
     pub version: u16,
     /// The oldest major version that must accept a fix.
     pub fix_version: u16,
-    /// Inside BEGIN ... COMMIT.
+    /// Whether the statement runs inside a transaction block.
     pub in_transaction: bool,
-    /// The session's time zone was set to UTC.
+    /// Whether the session's time zone was set to UTC.
     pub utc: bool,
-    /// Who runs the file in a transaction, and how to have it run without; empty where that is not known.
+    /// Names the migration tool that wraps the file in a transaction, and how to disable that. Empty if no tool was
+    /// detected.
     pub runner: &'static str,
-    /// Only some versions of that tool do so.
+    /// Whether only some versions of that tool use a transaction.
     pub doubt: bool,
 }
 
-/// Judges one statement. `catalog` is the schema before it.
+/// Analyzes one statement. `catalog` is the schema before the statement runs.
 #[must_use]
 pub fn judge(statement: &Statement, catalog: &Catalog, circumstances: Circumstances) -> Verdict {
     let mut judge = Judge {
@@ -96,9 +99,9 @@ pub(crate) struct Judge<'c> {
     pub catalog: &'c Catalog,
     pub at: Circumstances,
     pub verdict: Verdict,
-    /// The statement says ALTER TABLE ONLY.
+    /// Whether the statement is ALTER TABLE ONLY.
     only: bool,
-    /// Names that the statement gives and gives free.
+    /// Names that the statement assigns or frees.
     names: Names,
 }
 
@@ -128,7 +131,7 @@ impl Judge<'_> {
         }
     }
 
-    /// Notes a finding about a relation, unless nobody can be using that yet.
+    /// Adds a finding about a relation, unless the relation is too new to be in use.
     fn find(
         &mut self,
         relation: &Name,
@@ -161,7 +164,8 @@ impl Judge<'_> {
         });
     }
 
-    /// Notes the danger of a statement that `safe` takes the place of, unless there is a reason why not.
+    /// Adds a danger finding, and sets `safe` as the automatic fix unless `why_not` or an open transaction prevents
+    /// that.
     fn replaceable(
         &mut self,
         relation: &Name,
@@ -186,7 +190,7 @@ impl Judge<'_> {
         self.danger(relation, rule, message, safe);
     }
 
-    /// A relation and what inherits from it.
+    /// Returns the relation and, unless `only` is set, its descendants.
     fn tree(&self, relation: &Name, only: bool) -> Vec<Name> {
         let mut tree = vec![relation.clone()];
         if !only {
@@ -196,7 +200,7 @@ impl Judge<'_> {
     }
 }
 
-/// Said of a statement that would be replaced by a safer one if it were wholly understood.
+/// Returns the sentence that explains why a statement is not fixed automatically.
 fn left_as_it_is(why: &str) -> String {
     format!(" `--fix` and `pgctl ddl apply` leave the statement unchanged: {why}.")
 }

@@ -1,4 +1,4 @@
-//! Everything that is neither ALTER TABLE nor makes or drops a relation.
+//! Analyzes all statements other than ALTER TABLE, CREATE TABLE, CREATE INDEX and DROP.
 
 use super::lock::LockMode::{
     AccessExclusive, AccessShare, Exclusive, RowExclusive, RowShare, Share, ShareRowExclusive,
@@ -173,7 +173,7 @@ impl Judge<'_> {
                 calls,
                 ..
             } => {
-                // What every server has changes no schema, and what is declared IMMUTABLE or STABLE changes nothing.
+                // Built-in functions do not change the schema, and IMMUTABLE or STABLE functions change nothing.
                 let own = |function: &&String| {
                     known(function).is_none() && self.catalog.volatile(function) != Some(false)
                 };
@@ -434,7 +434,7 @@ impl Judge<'_> {
             self.danger(&view, "H67", message, String::new());
             return;
         }
-        // The server takes an index on plain columns only, without a condition.
+        // CONCURRENTLY requires a unique index on plain columns, without a predicate.
         let unique = self
             .catalog
             .indexes_of(&view)

@@ -1,4 +1,4 @@
-//! Partitions: attached and detached.
+//! Analyzes ATTACH PARTITION and DETACH PARTITION.
 
 use super::Judge;
 use super::alter::Effect;
@@ -18,7 +18,7 @@ impl Judge<'_> {
         let key = self.partition_key(table);
         let said = Bound::read(bound);
         let one_key = key.first().filter(|_| key.len() == 1);
-        // An expression looks like a column, and is none.
+        // The key may be an expression rather than a column.
         let rows = one_key
             .filter(|key| self.catalog.column(table, key).is_some())
             .and_then(|key| Rows::of(bound, key));
@@ -94,7 +94,8 @@ impl Judge<'_> {
         Effect::brief(ShareUpdateExclusive)
     }
 
-    /// Each proof as a valid CHECK first; they go when the partition is attached.
+    /// Returns SQL that adds and validates a CHECK constraint for each condition, attaches the partition, and drops the
+    /// constraints.
     fn attach_with_proofs(
         &mut self,
         table: &Name,
@@ -116,7 +117,7 @@ impl Judge<'_> {
         steps
     }
 
-    /// The columns of `PARTITION BY RANGE (a, b)`.
+    /// Returns the key elements of a clause such as `PARTITION BY RANGE (a, b)`.
     fn partition_key(&self, table: &Name) -> Vec<String> {
         let by = self
             .catalog
@@ -141,7 +142,7 @@ impl Judge<'_> {
             .collect()
     }
 
-    /// The conditions that every row of the table satisfies.
+    /// Returns the table's valid, enforced CHECK conditions.
     fn checks(&self, table: &Name) -> Vec<&Expr> {
         let known = self.catalog.table(table).into_iter();
         known
@@ -167,7 +168,7 @@ impl Judge<'_> {
     ) -> Effect {
         let child = self.catalog.resolve(child);
         let default = self.catalog.default_partition(table);
-        // The server refuses CONCURRENTLY beside a default partition, and did not know it before 14.
+        // CONCURRENTLY requires PostgreSQL 14 and is not allowed if there is a default partition.
         let possible = default.is_none() && self.at.version >= 14;
         let at_once = format!("SET lock_timeout = '100ms';\nALTER TABLE {table} DETACH PARTITION {child};");
         if concurrently || finalize {

@@ -1,30 +1,31 @@
-//! The safer SQL of a change of a table, put together in one place: names quoted, ONLY kept, names that are free.
+//! Generates the safer SQL for table changes. It is the one place that quotes names, preserves ONLY and chooses unused
+//! names for that SQL.
 
 use super::Judge;
 use crate::catalog::Names;
 use crate::model::{Constraint, ConstraintKind, Name, TableAction, TablePart, quote};
 use crate::read::key_parts;
 
-/// What takes an action's place, so that nobody waits for long.
+/// Replaces one ALTER TABLE subcommand with statements that hold blocking locks only briefly.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Recipe {
-    /// Statements in front of the ALTER TABLE.
+    /// Statements that run before the ALTER TABLE.
     pub before: Vec<String>,
-    /// Columns that they need as they are.
+    /// Columns that the `before` statements need unchanged.
     pub columns: Vec<String>,
-    /// Actions of the ALTER TABLE.
+    /// Subcommands of the ALTER TABLE.
     pub actions: Vec<String>,
-    /// Statements behind it.
+    /// Statements that run after the ALTER TABLE.
     pub after: Vec<String>,
 }
 
-/// What is to become of an action.
+/// The automatic fix for one subcommand.
 #[derive(Debug, Clone)]
 pub(super) enum Instead {
-    /// It does no harm as it is, or nothing does the same better.
+    /// The subcommand is harmless or has no safer equivalent.
     Itself,
     Recipe(Recipe),
-    /// There would be a safer form, but not of this one: why.
+    /// A safer form exists in general but cannot be used here, for the given reason.
     Nothing(&'static str),
 }
 
@@ -32,13 +33,13 @@ pub(super) const IN_TRANSACTION: &str =
     "the statement is in a transaction, which would also hold the locks of the safer form until commit";
 
 impl Judge<'_> {
-    /// `ALTER TABLE t ...;`, with ONLY where the statement says so.
+    /// Builds `ALTER TABLE t ...;`, with ONLY if the original statement has it.
     pub(super) fn alter(&self, table: &Name, actions: &[String]) -> String {
         let only = if self.only { "ONLY " } else { "" };
         format!("ALTER TABLE {only}{table} {};", actions.join(", "))
     }
 
-    /// The recipe as statements of its own.
+    /// Returns the replacement as standalone statements.
     pub(super) fn statements(&self, table: &Name, recipe: &Recipe) -> Vec<String> {
         let mut all = recipe.before.clone();
         if !recipe.actions.is_empty() {
@@ -48,7 +49,7 @@ impl Judge<'_> {
         all
     }
 
-    /// The constraint's own name, or a free one, which is taken from here on.
+    /// Returns the constraint's explicit or generated name, and reserves it.
     pub(super) fn name_for(&mut self, table: &Name, constraint: &Constraint) -> String {
         let name = self.catalog.constraint_name(table, constraint, &self.names);
         self.names.given.push(name.clone());
@@ -61,7 +62,7 @@ impl Judge<'_> {
         name
     }
 
-    /// The constraint NOT VALID, which reads nothing, then VALIDATE, which stops nobody.
+    /// Adds the constraint as NOT VALID, which skips the scan, and then validates it without blocking reads or writes.
     pub(super) fn not_valid_first(&mut self, table: &Name, constraint: &Constraint) -> Recipe {
         let name = quote(&self.name_for(table, constraint));
         Recipe {
@@ -71,7 +72,7 @@ impl Judge<'_> {
         }
     }
 
-    /// H20: NOT NULL without a scan under a lock that anybody feels.
+    /// Makes a column NOT NULL without a blocking scan (H20).
     pub(super) fn not_null(&mut self, table: &Name, column: &str) -> Recipe {
         // On 18, a temporary CHECK must not take the name that the server gives to the NOT NULL constraint.
         let reserved = self.at.version >= 18 && self.at.fix_version < 18;
@@ -95,10 +96,10 @@ impl Judge<'_> {
         }
     }
 
-    /// A UNIQUE or PRIMARY KEY whose index is built first.
+    /// Adds a UNIQUE or PRIMARY KEY constraint using an index that is first built concurrently.
     ///
     /// # Errors
-    /// Why there is no such way.
+    /// Returns the reason why that is not possible.
     pub(super) fn key(&mut self, table: &Name, constraint: &Constraint) -> Result<Recipe, &'static str> {
         let Some(parts) = key_parts(&constraint.body) else {
             return Err("a concurrently built index cannot express all options of the constraint");
@@ -107,7 +108,8 @@ impl Judge<'_> {
             return Err("CONCURRENTLY is not supported on a partitioned table");
         }
         let name = self.name_for(table, constraint);
-        // The name may be that of a constraint which goes in the same statement: then the index takes it over with the constraint.
+        // The name may still belong to a constraint that the same statement drops. The index then gets a temporary
+        // name, and USING INDEX renames it.
         let taken =
             self.names.dropped.contains(&name) || self.catalog.is_relation(&table.beside(name.as_str()));
         let primary = matches!(constraint.kind, ConstraintKind::PrimaryKey { .. });
@@ -142,7 +144,7 @@ impl Judge<'_> {
                     if self.at.fix_version >= 18 {
                         recipe.before.extend(self.statements(table, &not_null));
                     } else {
-                        // The key makes its columns NOT NULL itself, and the CHECK spares it the reading.
+                        // The primary key makes its columns NOT NULL, and the CHECK constraint lets it skip the scan.
                         recipe.before.extend(not_null.before);
                         recipe.after.extend(not_null.after);
                     }
@@ -164,7 +166,7 @@ impl Judge<'_> {
             .is_some_and(|known| known.is_not_null(column))
     }
 
-    /// An index of a partitioned table: of the parent alone at first, then CONCURRENTLY of each partition.
+    /// Creates an index ON ONLY a partitioned table, then builds and attaches each partition's index concurrently.
     pub(super) fn index_by_parts(
         &mut self,
         index: &str,
@@ -217,7 +219,7 @@ impl Judge<'_> {
         steps
     }
 
-    /// A UNIQUE or PRIMARY KEY of a partitioned table: of the parent alone at first, then that of each partition.
+    /// Adds a UNIQUE or PRIMARY KEY constraint to ONLY a partitioned table, then adds and attaches each partition's.
     pub(super) fn key_by_parts(&mut self, table: &Name, constraint: &Constraint) -> Vec<String> {
         let (Some(parts), false) = (key_parts(&constraint.body), self.only) else {
             return Vec::new();
@@ -285,7 +287,8 @@ impl Judge<'_> {
         steps
     }
 
-    /// A foreign key of a partitioned table before 18: of each partition first, which the parent's then takes over unread.
+    /// Adds a foreign key to a partitioned table before PostgreSQL 18. It is validated on each partition first, so the
+    /// parent's constraint needs no scan.
     pub(super) fn foreign_key_by_parts(&mut self, table: &Name, constraint: &Constraint) -> Vec<String> {
         let name = quote(&self.name_for(table, constraint));
         let body = &constraint.body;
@@ -303,7 +306,7 @@ impl Judge<'_> {
     }
 }
 
-/// Names that the actions of one ALTER TABLE give free, and columns that they add.
+/// Collects the constraint names that an ALTER TABLE frees and the columns that it adds.
 pub(super) fn names_of(parts: &[TablePart]) -> Names {
     let mut names = Names::default();
     for part in parts {
@@ -316,11 +319,11 @@ pub(super) fn names_of(parts: &[TablePart]) -> Names {
     names
 }
 
-/// Whether statements that need `columns` can run in front of the action and mean the same.
+/// Returns whether statements that use `columns` can be moved before `action` without changing the result.
 pub(super) fn leaves_alone(action: &TableAction, columns: &[String]) -> bool {
     match action {
         TableAction::AddColumn { column, .. } => !columns.contains(&column.name),
-        // A column has one NOT NULL, and a key that is built first may need it too.
+        // A column has only one NOT NULL constraint, and the steps for a primary key may also add it.
         TableAction::SetNotNull(column) => !columns.contains(column),
         TableAction::AddConstraint(_)
         | TableAction::DropConstraint { .. }

@@ -1,4 +1,4 @@
-//! Tables and indexes: made and dropped.
+//! Analyzes CREATE TABLE, CREATE INDEX and DROP.
 
 use super::lock::LockMode::{AccessExclusive, Share, ShareRowExclusive, ShareUpdateExclusive};
 use super::{Judge, Severity};
@@ -156,7 +156,7 @@ impl Judge<'_> {
                 self.find(&table, "H77", Severity::Warning, message, safe);
             }
         } else if *if_not_exists && there {
-            // It does nothing, once it has the lock.
+            // The statement does nothing, but still takes the lock.
             self.lock(&table, Share);
             return;
         } else {
@@ -179,7 +179,7 @@ impl Judge<'_> {
                     let sql = without_if_not_exists(&statement.sql).unwrap_or_else(|| statement.sql.clone());
                     let safe =
                         concurrently_built(&sql, "index").map_or_else(String::new, |sql| format!("{sql};"));
-                    // Whether the index is there is known only from the schema.
+                    // Without a schema dump, it is unknown whether the index exists.
                     let why = "with IF NOT EXISTS, CONCURRENTLY would accept an existing invalid index (H77); use --schema to \
                         check whether the index exists";
                     let why = (*if_not_exists && !self.catalog.complete).then_some(why);
@@ -309,7 +309,7 @@ impl Judge<'_> {
         }
     }
 
-    /// Why an index cannot be dropped CONCURRENTLY.
+    /// Returns the reason why an index cannot be dropped CONCURRENTLY, if there is one.
     fn not_concurrently(&self, table: Option<&Name>, cascade: bool) -> Option<&'static str> {
         if table.is_some_and(|table| self.catalog.partitioned(table)) {
             Some("the index of a partitioned table cannot be dropped CONCURRENTLY")

@@ -1,4 +1,4 @@
-//! A column that is given another type, and what depends on it.
+//! Analyzes a change of a column's type and its effect on dependent indexes and constraints.
 
 use super::alter::Effect;
 use super::lock::LockMode::AccessExclusive;
@@ -107,12 +107,13 @@ impl Judge<'_> {
         effect
     }
 
-    /// H26, H27 and changed operators: which indexes a change that is otherwise free builds anew.
+    /// Finds the indexes that are rebuilt although the table is not rewritten (H26, H27). `operators` is whether the
+    /// type's operators change.
     fn indexes_again(&self, table: &Name, column: &str, operators: bool, again: &mut Again) {
         for (name, index) in self.catalog.indexes_of(table) {
             let keyed = index.keys.iter().flatten().any(|key| key == column);
             let computed = index.expressions.iter().any(|expr| expr.mentions(column));
-            // A predicate makes PostgreSQL build an index anew, whatever its keys are, if it uses the column.
+            // PostgreSQL rebuilds a partial or expression index that uses the column in any way.
             let filtered = index.predicate.as_ref().is_some_and(|expr| expr.mentions(column))
                 || keyed && (index.predicate.is_some() || !index.expressions.is_empty());
             let rule = if computed {
@@ -128,7 +129,7 @@ impl Judge<'_> {
                 "The table is not rewritten, but {name} depends on {column} and is rebuilt while reads and writes are blocked."
             );
             again.dangers.push((rule, message));
-            // The index of a constraint has no definition of its own, and cannot go before that does.
+            // A constraint's index has no definition of its own, and cannot be dropped without the constraint.
             again.by_hand |= index.definition.is_empty() || self.catalog.partitioned(table);
             let kind = if index.unique { "UNIQUE INDEX" } else { "INDEX" };
             again
@@ -223,19 +224,19 @@ impl Judge<'_> {
     }
 }
 
-/// What has to be made anew around a change of a type that is free by itself.
+/// The indexes and constraints that a type change rebuilds or revalidates, even without a table rewrite.
 #[derive(Default)]
 struct Again {
     dangers: Vec<(&'static str, String)>,
     recipe: Recipe,
-    /// How many of the recipe's actions come in front of the change.
+    /// The number of DROP subcommands that precede the type change.
     dropped: usize,
-    /// It cannot be done in a few statements.
+    /// Whether the dependents cannot be recreated with a few simple statements.
     by_hand: bool,
 }
 
 impl Again {
-    /// A constraint of the table itself, which goes and comes back in the statement that changes the type.
+    /// Adds a constraint of the altered table, which is dropped and added again in the statement that changes the type.
     fn own(&mut self, recipe: Recipe) {
         let mut actions = recipe.actions.into_iter();
         if let Some(drop) = actions.next() {
@@ -247,6 +248,6 @@ impl Again {
     }
 }
 
-/// Where a change that breaks programs is better made.
+/// Recommends `pgctl ddl expand` for a change that would break applications.
 pub(super) const SIDE_BY_SIDE: &str = "-- To run the old and new applications side by side, pass this statement to expand (docs/ddl.md):\n\
                                        --   pgctl ddl expand --database NAME --version NAME FILE";

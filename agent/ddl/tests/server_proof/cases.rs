@@ -1,4 +1,4 @@
-//! More than the rules' examples: the matrix of types, and what depends on what is there already.
+//! Extra cases beyond the rules' examples: type changes, and statements whose effect depends on the existing schema.
 
 const T: &str = "CREATE TABLE t (id int PRIMARY KEY, a int, b text);";
 const V: &str = "CREATE TABLE t (id int PRIMARY KEY, v varchar(10), n numeric(10,2), s timestamp(3), c char(5), j json, i int[], k varchar(3)[]);";
@@ -211,7 +211,7 @@ pub const MORE: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// By the names that the setups give them.
+/// Recognizes indexes and sequences by the names that the test setups use.
 pub fn is_index_or_sequence(name: &str) -> bool {
     matches!(name, "i" | "s" | "k" | "x")
         || name.ends_with("_pkey")

@@ -1,4 +1,5 @@
-//! The safer SQL means what the statement means: each is run on a copy of its own, and both are the same in the end.
+//! Tests that the safer SQL is equivalent to the original statement. Each runs on a fresh schema, and the resulting
+//! schemas must match.
 
 use crate::on_each_version;
 use crate::server::{Server, rows};
@@ -6,8 +7,8 @@ use ddl::lint::{Judged, Options, fixed, lint, schema};
 use ddl::text::split;
 use tokio_postgres::Client;
 
-/// What stands for a schema in use: names that need quotes, tables of one name in two schemas, partitions, children, names that
-/// are taken.
+/// A realistic schema, with names that need quoting, equal table names in two schemas, partitions, child tables and
+/// conflicting generated names.
 const SETUP: &str = r#"
 CREATE SCHEMA app;
 CREATE SCHEMA "My Schema";
@@ -55,21 +56,21 @@ INSERT INTO public.r1 VALUES ('2024-05-05', 1);
 INSERT INTO public.r VALUES ('2025-01-01', 1);
 "#;
 
-/// What becomes of a statement.
+/// The expected handling of a statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fate {
-    /// `--fix` replaces it.
+    /// `--fix` replaces the statement.
     Replaced,
-    /// It stays, and the finding says why.
+    /// The statement stays unchanged, and the finding explains why.
     Left,
-    /// `--fix` leaves it, and what the rule prints does the same.
+    /// `--fix` leaves the statement unchanged, and the SQL that this rule suggests is equivalent.
     Told(&'static str),
-    /// Replaced from a version on; before, it is told.
+    /// `--fix` replaces the statement from this version on. On older versions, the rule only suggests SQL.
     ReplacedSince(u16, &'static str),
 }
 use Fate::{Left, Replaced, ReplacedSince, Told};
 
-/// Scripts by what becomes of their last statement, and the first server that knows them.
+/// Scripts, grouped by the expected handling of their last statement and by the minimum server version.
 const SCRIPTS: &[(Fate, u16, &[&str])] = &[
     // Names: quoted, reserved, with spaces; schemas and search paths.
     (
@@ -95,7 +96,7 @@ const SCRIPTS: &[(Fate, u16, &[&str])] = &[
             "SELECT pg_catalog.set_config('search_path', '', false); CREATE INDEX i ON public.t (a)",
         ],
     ),
-    // All that a constraint says.
+    // Constraint options must be preserved.
     (
         Replaced,
         13,
@@ -125,7 +126,7 @@ const SCRIPTS: &[(Fate, u16, &[&str])] = &[
             "BEGIN; ALTER TABLE t ALTER COLUMN a SET NOT NULL; COMMIT",
         ],
     ),
-    // Several actions are one moment.
+    // Several subcommands must take effect atomically.
     (
         Replaced,
         13,
@@ -138,7 +139,7 @@ const SCRIPTS: &[(Fate, u16, &[&str])] = &[
         ],
     ),
     (Left, 13, &["ALTER TABLE t ADD COLUMN c int, ADD UNIQUE (c)"]),
-    // Names that the server would give.
+    // Generated names must match the server's.
     (
         Replaced,
         13,
@@ -180,7 +181,7 @@ const SCRIPTS: &[(Fate, u16, &[&str])] = &[
         13,
         &["ALTER TABLE m ADD CONSTRAINT mf FOREIGN KEY (a) REFERENCES orgs"],
     ),
-    // What CONCURRENTLY does not go with.
+    // Restrictions and variants of CONCURRENTLY.
     (Told("H48"), 13, &["DROP INDEX t_a CASCADE"]),
     (
         Replaced,
@@ -195,7 +196,7 @@ const SCRIPTS: &[(Fate, u16, &[&str])] = &[
             "SET lock_timeout TO '5s'; ALTER TABLE t ADD UNIQUE (a)",
         ],
     ),
-    // What is printed for reading.
+    // SQL that is only suggested in a finding.
     (
         Told("H07"),
         13,
@@ -230,7 +231,7 @@ const SCRIPTS: &[(Fate, u16, &[&str])] = &[
             "ALTER TABLE refers ADD COLUMN o int REFERENCES orgs NOT ENFORCED; ALTER TABLE refers ALTER CONSTRAINT refers_o_fkey ENFORCED",
         ],
     ),
-    // Bounds.
+    // Partition bounds.
     (
         Told("H56"),
         13,
@@ -241,7 +242,7 @@ const SCRIPTS: &[(Fate, u16, &[&str])] = &[
     ),
 ];
 
-/// All that the schemas say.
+/// Queries that capture all columns, constraints and indexes.
 const SNAPSHOT: [&str; 3] = [
     "SELECT a.attrelid::regclass, a.attname, format_type(a.atttypid, a.atttypmod), a.attnotnull, a.attcollation, \
      pg_get_expr(d.adbin, d.adrelid) FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid \
@@ -255,7 +256,7 @@ const SNAPSHOT: [&str; 3] = [
      WHERE c.relnamespace::regnamespace::text !~ '^(pg_|information)' ORDER BY 1",
 ];
 
-/// Runs a script on the setup; the schema after it, or what went wrong.
+/// Runs a script on a fresh copy of the setup, and returns the resulting schema.
 async fn after(server: &Server, client: &Client, script: &str) -> Result<Vec<String>, String> {
     let anew =
         format!("DROP SCHEMA IF EXISTS app CASCADE; DROP SCHEMA IF EXISTS \"My Schema\" CASCADE; {SETUP}");
@@ -290,7 +291,7 @@ async fn after(server: &Server, client: &Client, script: &str) -> Result<Vec<Str
     ran.map(|()| said)
 }
 
-/// The script in the form that is to do the same.
+/// Returns the safer form of the script, after checking that it was handled as expected.
 fn safer(version: u16, sql: &str, fate: Fate) -> Result<String, String> {
     let options = Options {
         pg: version,
@@ -329,7 +330,7 @@ fn safer(version: u16, sql: &str, fate: Fate) -> Result<String, String> {
     }
 }
 
-/// What is written while a new column is filled beside the old one has its value too, also where that is computed.
+/// Rows written during the backfill must also get a value in the shadow column, including a computed one.
 #[test]
 fn a_column_beside_another_is_kept_and_takes_its_place() {
     on_each_version(async |server| {

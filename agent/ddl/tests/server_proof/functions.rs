@@ -1,4 +1,4 @@
-//! The table of the server's own functions is what servers say of them.
+//! Tests that the table of built-in functions matches real servers.
 
 use super::on_each_version;
 use super::server::rows;
@@ -7,8 +7,8 @@ use std::fmt::Write;
 use std::path::Path;
 use std::sync::Mutex;
 
-/// The worst of all functions of a name, for the text does not show which one is called; and words that are none, though a
-/// parenthesis follows.
+/// Lists each function name with the highest volatility among its overloads, because SQL text does not show which one
+/// is called. Also lists keywords, which may precede a parenthesis.
 const FUNCTIONS: &str = "
     SELECT proname, CASE WHEN bool_or(provolatile = 'v') THEN 'volatile' ELSE 'steady' END
     FROM pg_proc WHERE pronamespace = 'pg_catalog'::regnamespace GROUP BY proname
@@ -42,11 +42,11 @@ fn the_functions_of_every_server_are_known_by_their_worst() {
     let kept = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         kept == page,
-        "a server knows other functions: renew the table as its second line tells"
+        "functions.txt is out of date: regenerate it with the command in its header"
     );
 }
 
-/// What servers that are not at hand have said stays.
+/// Parses the stored table, so that entries from server versions that are not installed are kept.
 fn read(kept: &str) -> Table {
     let mut table = Table::new();
     let mut kind = String::new();
@@ -68,7 +68,7 @@ fn written(mut table: Table) -> String {
     for (kind, names) in &mut table {
         names.sort();
         names.dedup();
-        // Volatile on one server is volatile.
+        // A function that is volatile on any version counts as volatile.
         names.retain(|name| kind == "volatile" || !volatile.contains(name));
         let _ = write!(page, "{kind}:");
         let mut length = LINE;

@@ -1,7 +1,8 @@
-//! Every rule's example on real servers: the locks, rewrites and scans that are claimed are those that the server shows,
-//! and the safer SQL runs.
+//! Runs every rule's example on real servers. The reported locks, rewrites and scans must match those observed, and the
+//! safer SQL must run.
 //!
-//! Set `PGCTL_TEST_PG_BINDIRS` to a colon-separated list of folders with server programs; each version is tested.
+//! Set `PGCTL_TEST_PG_BINDIRS` to a colon-separated list of directories with PostgreSQL binaries. Each version is
+//! tested.
 
 mod cases;
 mod equivalence;
@@ -17,9 +18,10 @@ use server::{Server, strength};
 use std::collections::BTreeSet;
 use std::future::Future;
 
-/// Not in a transaction, or not at all: what the server refuses there, and what is not in the text.
+/// Rules whose examples cannot be traced: they cannot run in a transaction, the server rejects them, or their effects
+/// are not in the text.
 const NOT_TRACED: [&str; 3] = ["H46", "H47", "H74"];
-/// Syntax of later versions: the rule, and the first version that knows it.
+/// Rules whose examples need newer syntax, with the first version that supports it.
 const SINCE: [(&str, u16); 5] = [("H06", 18), ("H19", 18), ("H21", 18), ("H31", 17), ("H40", 18)];
 
 fn on_each_version<F: Future<Output = ()>>(test: impl Fn(Server) -> F) {
@@ -45,7 +47,7 @@ fn judged(version: u16, setup: &str, sql: &str) -> Judged {
     files.remove(0).statements.remove(0)
 }
 
-/// (name, setup, statement): the rules' examples, and more.
+/// Returns the rules' examples and the extra cases, as (name, setup, statement).
 fn examples(version: u16) -> Vec<(&'static str, &'static str, &'static str)> {
     let rules = RULES.iter().map(|rule| (rule.id, rule.setup, rule.example));
     let known = |name: &str| {
@@ -59,7 +61,7 @@ fn examples(version: u16) -> Vec<(&'static str, &'static str, &'static str)> {
         .collect()
 }
 
-/// What the server shows and the linter does not say, or the other way round.
+/// Lists the differences between the linter's analysis and the server's trace.
 fn differences(judged: &Judged, trace: &server::Trace, truncates: bool) -> Vec<String> {
     let mut found = Vec::new();
     let verdict = &judged.verdict;
@@ -72,7 +74,7 @@ fn differences(judged: &Judged, trace: &server::Trace, truncates: bool) -> Vec<S
     }
     for (name, mode) in &trace.locks {
         let claimed = verdict.locks.keys().any(|claimed| claimed.to_string() == *name);
-        // Weaker ones stop only who wants the relation alone, and indexes follow their tables.
+        // Weaker locks block only exclusive lock requests, and indexes are locked with their tables.
         let matters = strength(mode) >= strength("RowExclusiveLock") && !cases::is_index_or_sequence(name);
         if !claimed && matters {
             found.push(format!("{name}: is {mode}, not claimed"));
@@ -151,7 +153,7 @@ fn the_safer_sql_runs() {
                     wrong.push(format!("{name}: the setup: {error:?}"));
                     continue;
                 }
-                // These follow the statement; the others replace it.
+                // For these rules, the safer SQL runs after the statement. For the others, it replaces the statement.
                 if matches!(finding.rule, "H61" | "H80") {
                     client.batch_execute(sql).await.expect("the example runs");
                 }

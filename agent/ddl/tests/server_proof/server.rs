@@ -1,4 +1,4 @@
-//! A throw-away server of each version, and what it shows of a statement that is rolled back.
+//! A temporary PostgreSQL server, and a tracer that observes a statement in a rolled-back transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::PermissionsExt;
@@ -22,7 +22,7 @@ pub struct Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // An immediate shutdown: its children end with it.
+        // Request an immediate shutdown, which also stops the child processes.
         let _ = Command::new("kill")
             .args(["-QUIT", &self.process.id().to_string()])
             .status();
@@ -30,13 +30,13 @@ impl Drop for Server {
     }
 }
 
-/// What the server showed.
+/// The observed effects of a statement.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Trace {
-    /// The strongest lock on each relation that was there before.
+    /// The strongest lock on each relation that existed before the statement.
     pub locks: BTreeMap<String, String>,
     pub rewritten: BTreeSet<String>,
-    /// Read from beginning to end.
+    /// Tables that were scanned sequentially.
     pub scanned: BTreeSet<String>,
 }
 
@@ -46,7 +46,7 @@ impl Server {
         let home = tempfile::Builder::new()
             .prefix("pgctl-ddl-")
             .tempdir()
-            .expect("a folder");
+            .expect("a directory");
         std::fs::set_permissions(home.path(), std::fs::Permissions::from_mode(0o755)).expect("ours");
         let own = home.path().join("own");
         user.make_dir(&own).expect("a folder");
@@ -116,7 +116,7 @@ impl Server {
         Ok(client)
     }
 
-    /// An empty database with `setup` run in it.
+    /// Recreates the `public` schema and runs `setup` in it.
     pub async fn prepare(&self, client: &Client, setup: &str) -> Result<(), tokio_postgres::Error> {
         client
             .batch_execute("DROP PUBLICATION IF EXISTS u; DROP SCHEMA public CASCADE; CREATE SCHEMA public;")
@@ -124,7 +124,7 @@ impl Server {
         client.batch_execute(setup).await
     }
 
-    /// Runs `sql` in a transaction, looks, and rolls it back.
+    /// Runs `sql` in a transaction, records its effects, and rolls it back.
     pub async fn trace(&self, client: &Client, sql: &str) -> Result<Trace, tokio_postgres::Error> {
         client.batch_execute("BEGIN").await?;
         let before = relations(client).await?;
@@ -139,7 +139,7 @@ impl Server {
     }
 }
 
-/// oid: name, kind and file.
+/// Maps each OID to the relation's name, kind and file node.
 type Relations = BTreeMap<String, (String, String, String)>;
 
 async fn relations(client: &Client) -> Result<Relations, tokio_postgres::Error> {
@@ -197,7 +197,7 @@ async fn look(
     Ok(trace)
 }
 
-/// From weak to strong.
+/// Ranks a lock mode. Stronger modes have higher values.
 pub fn strength(mode: &str) -> usize {
     const MODES: [&str; 8] = [
         "AccessShareLock",

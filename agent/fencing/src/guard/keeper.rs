@@ -1,4 +1,4 @@
-//! The agent's side: a thread that sees to it that a guard is there, and that it answers.
+//! The agent's side of the guard: a thread that keeps a responsive guard process running.
 
 use super::wire::{Frame, LENGTH};
 use super::{SocketPath, connect};
@@ -16,25 +16,25 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long a guard may take to answer that it is there.
+/// How long a guard may take to answer a ping.
 const ANSWER: Duration = Duration::from_millis(300);
-/// How long a new guard may take until it listens.
+/// How long a new guard may take to start listening.
 const START: Duration = Duration::from_secs(2);
-/// The pause after a guard could not be started.
+/// The delay after a guard could not be started.
 const AGAIN: Duration = Duration::from_millis(100);
-/// How often a lasting failure to start one is said again.
+/// How often a persistent failure to start a guard is logged again.
 const SAY_AGAIN: Duration = Duration::from_secs(10);
 
-/// How to start a guard.
+/// The parameters for starting a guard process.
 #[derive(Debug, Clone)]
 pub struct GuardProgram {
-    /// Where its socket is to be.
+    /// The directory of the guard's socket.
     pub state_dir: PathBuf,
     /// The arguments after the program's name.
     pub arguments: Vec<OsString>,
 }
 
-/// The agent's hold on its guard. Cheap to clone.
+/// The agent's handle to its guard. It is cheap to clone.
 #[derive(Clone)]
 pub struct Guard {
     shared: Arc<Shared>,
@@ -48,15 +48,12 @@ struct Shared {
 #[derive(Default)]
 struct Line {
     socket: Option<Arc<Socket>>,
-    /// Why there is none, for people.
+    /// The reason why there is no connection.
     trouble: Option<String>,
 }
 
 impl Guard {
-    /// Starts the thread; the guard is there a little later.
-    ///
-    /// # Errors
-    /// If the operating system gives no thread.
+    /// Starts the supervisor thread. The guard becomes available shortly afterward.
     pub fn start(program: GuardProgram) -> io::Result<Guard> {
         let guard = Guard {
             shared: Arc::new(Shared {
@@ -75,13 +72,13 @@ impl Guard {
         Ok(guard)
     }
 
-    /// The connection to the guard, while there is one.
+    /// Returns the connection to the guard, if there is one.
     #[must_use]
     pub fn line(&self) -> Option<Arc<Socket>> {
         self.shared.lock().socket.clone()
     }
 
-    /// Why there is no guard; `None` while there is one.
+    /// Returns the reason why there is no guard, or `None` while there is one.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
         let line = self.shared.lock();
@@ -95,7 +92,7 @@ impl Guard {
         }
     }
 
-    /// Says that the guard at the end of `line` is gone, or does not answer: another takes its place.
+    /// Reports that the guard on this connection is gone or unresponsive, so that the supervisor replaces it.
     pub fn lost(&self, line: &Arc<Socket>, why: &str) {
         let mut current = self.shared.lock();
         if current
@@ -116,18 +113,18 @@ impl Shared {
     }
 }
 
-/// Sends a frame; never waits.
+/// Sends a frame without blocking.
 ///
 /// # Errors
-/// If the guard is gone, or has not read for so long that nothing fits any more.
+/// Fails if the guard is gone, or has stopped reading and the socket buffer is full.
 pub fn send(line: &Socket, frame: Frame) -> io::Result<()> {
     line.send(&frame.encode()).map(drop)
 }
 
-/// Takes a frame that has arrived; `None` if there is none.
+/// Receives a frame without blocking. Returns `None` if none has arrived.
 ///
 /// # Errors
-/// If the guard is gone, or speaks another version.
+/// Fails if the guard is gone or uses another protocol version.
 pub fn receive(line: &Socket) -> io::Result<Option<Frame>> {
     let mut bytes = [0; LENGTH];
     let mut reader = line;
@@ -182,7 +179,7 @@ impl Keeper {
         }
     }
 
-    /// A connection to a guard that answers: the one that runs, or a new one.
+    /// Connects to the running guard if it responds, and otherwise starts a new one.
     fn restore(&mut self) -> io::Result<Socket> {
         self.reap();
         let path = SocketPath::open(&self.program.state_dir)?;
@@ -218,21 +215,21 @@ impl Keeper {
         }
     }
 
-    /// Starts the program that this process itself runs, even if its file has been replaced: in a session of its own,
-    /// so that nothing that ends the agent ends it.
+    /// Starts a guard from this process's own executable, even if its file has been replaced. The guard gets its own
+    /// session, so that signals to the agent's process group do not reach it.
     #[allow(unsafe_code)]
     fn spawn(&self) -> io::Result<Child> {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("pgctl-agent").args(&self.program.arguments);
         command.stdin(Stdio::null());
-        // SAFETY: between fork and exec this makes one system call, and allocates nothing.
+        // SAFETY: Between fork and exec, the closure makes one system call and does not allocate.
         unsafe {
             command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(io::Error::from));
         }
         command.spawn()
     }
 
-    /// Takes a guard of ours that has ended off the process table.
+    /// Reaps this agent's guard process if it has exited.
     fn reap(&mut self) {
         if let Some(child) = &mut self.child
             && matches!(child.try_wait(), Ok(Some(_)) | Err(_))
@@ -242,7 +239,7 @@ impl Keeper {
     }
 }
 
-/// Whether the guard says within a moment that it is there.
+/// Returns whether the guard answers a ping in time.
 fn answers(socket: &Socket) -> bool {
     if send(socket, Frame::Ask).is_err() {
         return false;
@@ -263,21 +260,21 @@ fn answers(socket: &Socket) -> bool {
     false
 }
 
-/// Ends the guard at the other end: it is stopped, hung, or of a version that cannot be spoken to.
+/// Kills the guard at the other end, which is stopped, hung, or of an incompatible version.
 fn end(socket: &Socket) {
     let _ = send(socket, Frame::Retire);
-    // Whoever listens on the socket has kept it open ever since, so the id is still its own.
+    // The listening process has kept the socket open since it was bound, so its PID has not been reused.
     let Ok(peer) = nix::sys::socket::getsockopt(socket, nix::sys::socket::sockopt::PeerCredentials) else {
         return;
     };
-    // 0 is what a process outside of this one's namespace is shown as.
+    // A process outside this PID namespace is reported as 0.
     if peer.pid() > 1 {
         tracing::warn!(
             pid = peer.pid(),
             "guard process is not responding; killing and replacing it"
         );
         let _ = kill(Pid::from_raw(peer.pid()), Signal::SIGKILL);
-        // Its lock is free when it is gone; if this is too short, the next attempt finds it so.
+        // The guard's lock is released when it exits. If this wait is too short, the next attempt retries.
         std::thread::sleep(Duration::from_millis(5));
     }
 }

@@ -1,10 +1,10 @@
-//! The guard: a process of its own that ends the server when the lease is over, whatever has become of the agent.
+//! The guard: a separate process that kills the server when the lease expires, whatever the state of the agent.
 //!
-//! It knows one deadline. The agent's lease thread moves it with each renewal, and a node holds its lease no longer than
-//! the guard has confirmed. The agent may be dead, stopped, swapped out or hung: at the deadline the server ends. It
-//! outlives the agent, so that one can be replaced by a newer while the lease runs.
+//! It holds one deadline, which the agent's lease thread extends with each renewal. A node relies on its lease only up
+//! to the deadline that the guard has confirmed. The server is therefore killed in time even if the agent is dead,
+//! stopped, swapped out or hung. The guard outlives the agent, so that the agent can be upgraded while the lease runs.
 //!
-//! *Invariant:* the guard touches no disk, and waits for nobody, between the moment it is armed and the fence.
+//! Invariant: from being armed until the fence, the guard accesses no disk and waits for no other process.
 
 mod keeper;
 mod process;
@@ -20,8 +20,8 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// The socket of a state directory. Its address goes by an open descriptor, since the address of a socket has 108 bytes
-/// and a directory's name may have more.
+/// The path of the guard's socket in a state directory. It goes through an open descriptor, because a socket address is
+/// limited to 108 bytes and the directory's path may be longer.
 struct SocketPath {
     folder: File,
 }
@@ -42,7 +42,7 @@ impl SocketPath {
     }
 }
 
-/// Listens where agents look for the guard. The caller is the only guard, so a socket that is there is a dead one's.
+/// Listens on the guard's socket. The caller is the only guard, so an existing socket belongs to a dead one.
 fn listen(path: &SocketPath) -> io::Result<Socket> {
     match std::fs::remove_file(path.path()) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -59,7 +59,7 @@ fn listen(path: &SocketPath) -> io::Result<Socket> {
 /// Connects to the guard of a state directory.
 fn connect(path: &SocketPath) -> io::Result<Socket> {
     let socket = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
-    // Before it connects: a guard that is stopped accepts nobody.
+    // Set this before connecting, because a stopped guard accepts no connections.
     socket.set_nonblocking(true)?;
     socket.connect(&path.address()?)?;
     Ok(socket)

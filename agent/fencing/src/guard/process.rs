@@ -1,4 +1,4 @@
-//! The guard itself: a process with one thread that waits, and one that writes its log.
+//! The guard process: one thread that waits for the deadline and for agents, and one that writes the log.
 
 use super::wire::{Frame, LENGTH};
 use super::{SocketPath, listen};
@@ -18,43 +18,43 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 use tracing::Level;
 
-/// A guard that has nothing to do and hears from no agent for so long ends itself; the next agent starts another.
+/// An unarmed guard exits after this long without a connected agent. The next agent starts another.
 const LONELY: Duration = Duration::from_secs(10);
-/// The longest wait while armed, so that a clock that runs on through a suspend is looked at soon after it.
+/// The longest wait while armed, so that a deadline that passed during a system suspend is noticed soon after it.
 const LONGEST_WAIT: Duration = Duration::from_millis(50);
-/// How long one attempt to end the server may take before the sockets are looked at again.
+/// The time limit of one attempt to kill the server, after which the sockets are polled again.
 const ATTEMPT: Duration = Duration::from_millis(100);
-/// The pause after an attempt in vain; it doubles with each further one.
+/// The delay after a failed attempt. It doubles with each further failure.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
-/// What the guard of a node is given.
+/// The configuration and callbacks that the guard needs.
 pub struct Duties {
-    /// Where its socket and its lock are.
+    /// The directory of the guard's socket and lock.
     pub state_dir: PathBuf,
-    /// Both clocks of the lease.
+    /// Reads both lease clocks.
     pub now: fn() -> ClockReading,
-    /// Looks up afresh whose processes would have to end, and says how many there are: before it is armed for a new
-    /// epoch, so that a kill needs no disk.
+    /// Locates the server's processes again, and returns their number. It is called before arming for a new epoch, so
+    /// that a kill needs no disk access.
     pub look_up: Box<dyn Fn() -> usize>,
-    /// Ends them.
+    /// Kills the server's processes.
     pub kill: Kill,
     pub freezer: Box<dyn Freezer>,
 }
 
 /// Suspends the server's processes, without touching a disk.
 pub trait Freezer {
-    /// Whether freezing can be expected to work.
+    /// Returns whether freezing can be expected to work.
     fn is_available(&self) -> bool;
-    /// After `Ok`, no process of the server runs any code of its own.
+    /// Freezes the server. After `Ok`, none of its processes runs any user-space code.
     ///
     /// # Errors
-    /// If that is not certain.
+    /// Fails if that cannot be guaranteed.
     fn freeze(&self) -> Result<(), String>;
     fn thaw(&self);
 }
 
-/// Why a guard could not begin.
+/// The reason why a guard could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
     #[error("another guard is already running for \"{}\"", .0.display())]
@@ -67,12 +67,12 @@ pub enum GuardError {
     },
 }
 
-/// Guards the server until no agent needs it any more.
+/// Guards the server until no agent needs it anymore.
 ///
 /// # Errors
-/// If another guard is at work already, or the socket cannot be made.
+/// Fails if another guard is already running, or the socket cannot be created.
 pub fn run(duties: &Duties) -> Result<(), GuardError> {
-    // What `ps` and `top` show; it is started through a link, whose name says nothing. It runs under any name.
+    // Set the name that `ps` and `top` show, which would otherwise be `exe`. A failure is harmless.
     let _ = nix::sys::prctl::set_name(c"pgctl-guard");
     let _only_one = lock(&duties.state_dir)?;
     let listener = SocketPath::open(&duties.state_dir)
@@ -82,12 +82,12 @@ pub fn run(duties: &Duties) -> Result<(), GuardError> {
             path: duties.state_dir.clone(),
             source,
         })?;
-    // Nothing that is held open keeps a disk from being unmounted, and no server is taken for one of this folder.
+    // Leave the working directory, so that the guard neither prevents an unmount nor is mistaken for a server process.
     let _ = std::env::set_current_dir("/");
     hardening::protect_process();
     let log = Log::start();
     hardening::run_this_thread_first();
-    // A rehearsal brings the code of the fence into memory, and locks it there.
+    // A dry run loads the fencing code into memory, where it stays locked.
     let found = (duties.look_up)();
     log.say(
         Level::INFO,
@@ -133,15 +133,15 @@ struct Guard<'a> {
     watch: Watch,
     listener: Socket,
     agents: Vec<Socket>,
-    /// Since when no agent is connected and nothing is armed.
+    /// Since when no agent has been connected and the guard has been unarmed.
     alone_since: Option<Instant>,
-    /// When the server was last to be ended and could not be, and how long the pause after that is.
+    /// The time of the last failed kill, and the delay before the next attempt.
     vain: Option<(Instant, Duration)>,
     log: Log,
 }
 
 impl Guard<'_> {
-    /// One round; says whether there is to be another.
+    /// Runs one iteration. Returns `false` if the guard should exit.
     fn turn(&mut self) -> bool {
         self.freeze_if_due();
         let due = self.watch.due((self.duties.now)());
@@ -184,7 +184,7 @@ impl Guard<'_> {
         !retire
     }
 
-    /// Reads what one agent has sent, and answers.
+    /// Reads and answers all pending frames of one agent.
     fn hear(&mut self, agent: &Socket) -> Heard {
         loop {
             let mut bytes = [0; LENGTH];
@@ -195,7 +195,7 @@ impl Guard<'_> {
                 Err(_) => return Heard::End,
             };
             let Some(frame) = Frame::decode(&bytes[..length]) else {
-                // An agent of another version finds that it gets no answer, and brings a guard of its own.
+                // An agent of another version gets no reply, and then starts its own guard.
                 return Heard::End;
             };
             if frame == Frame::Retire {
@@ -229,7 +229,7 @@ impl Guard<'_> {
                     self.vain = None;
                     let was_frozen = self.watch.is_frozen();
                     self.watch.ended(epoch);
-                    // What remains of a server that was shut down answers no client, and may finish.
+                    // The remaining processes of a server that was shut down serve no clients, and may finish.
                     if was_frozen && !self.watch.is_frozen() {
                         self.duties.freezer.thaw();
                     }
@@ -244,7 +244,7 @@ impl Guard<'_> {
                 },
                 _ => self.tell(),
             };
-            // An agent that does not read finds out by itself.
+            // An agent that is not reading notices the missing reply by its own timeout.
             let _ = agent.send(&reply.encode());
         }
     }
@@ -281,7 +281,7 @@ impl Guard<'_> {
         }
     }
 
-    /// Ends the server. If something of it does not die, the next round tries again.
+    /// Kills the server. If a process survives, a later iteration retries.
     fn end_server(&mut self, epoch: Epoch) {
         let begun = Instant::now();
         match (self.duties.kill)(ATTEMPT) {
@@ -328,7 +328,7 @@ fn receive(agent: &Socket, bytes: &mut [u8; LENGTH]) -> std::io::Result<usize> {
     std::io::Read::read(&mut reader, bytes)
 }
 
-/// Waits until one of the sockets has something; says for each, the listener first, whether it has.
+/// Waits until a socket is readable. Returns the readiness of each, starting with the listener.
 fn wait_for(listener: &Socket, agents: &[Socket], wait: Duration) -> Vec<bool> {
     let mut polled: Vec<PollFd<'_>> = std::iter::once(listener)
         .chain(agents)
@@ -343,7 +343,7 @@ fn wait_for(listener: &Socket, agents: &[Socket], wait: Duration) -> Vec<bool> {
         .collect()
 }
 
-/// Writes the log on a thread of its own: whoever reads it may be as stuck as the agent is.
+/// Writes the log on a separate thread, because the log's reader may be as stuck as the agent.
 struct Log {
     lines: Option<SyncSender<(Level, String)>>,
 }
@@ -365,7 +365,7 @@ impl Log {
         }
     }
 
-    /// Says it if the log can take it at once.
+    /// Queues a log line, or drops it if the queue is full.
     fn say(&self, level: Level, line: String) {
         if let Some(lines) = &self.lines {
             let _ = lines.try_send((level, line));

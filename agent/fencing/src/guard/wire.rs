@@ -1,27 +1,27 @@
-//! What the agent and its guard tell each other: frames of one length over a local socket that keeps them apart.
+//! The protocol between the agent and its guard: fixed-length frames on a local `SOCK_SEQPACKET` socket.
 
 use agent_core::ids::Epoch;
 use agent_core::time::ClockReading;
 
-/// Changes when frames change. A guard may be older than its agent: it outlives upgrades.
+/// The protocol version. A guard outlives upgrades, so it may be older than its agent.
 const VERSION: u32 = 1;
-/// The length of every frame, bytes.
+/// The length of every frame in bytes.
 pub const LENGTH: usize = 32;
 
-/// One frame.
+/// A message between the agent and the guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Frame {
-    /// From the agent: are you there?
+    /// From the agent: a liveness check.
     Ask,
-    /// From the agent: the server may write under `epoch` until `until`, and then it must end.
+    /// From the agent: the server may write in `epoch` until `until`, and must then be killed.
     Arm { epoch: Epoch, until: ClockReading },
-    /// From the agent: the server of `epoch` has ended, and what it was armed for is over.
+    /// From the agent: the server of `epoch` has stopped, so its deadline no longer applies.
     Disarm { epoch: Epoch },
-    /// From the agent: end yourself, another guard takes over.
+    /// From the agent: exit, because another guard takes over.
     Retire,
-    /// From the guard: it has taken this over, and ends the server at `until` unless it hears more.
+    /// From the guard: it will kill the server at `until`, unless the deadline is extended.
     Armed { epoch: Epoch, until: ClockReading },
-    /// From the guard: nothing is armed. It has ended the server of `fenced`, and of every epoch before; 0 if none.
+    /// From the guard: it is not armed. It has fenced epoch `fenced` and all earlier ones; 0 means none.
     Idle { fenced: Epoch },
     /// From the agent: at the deadline, freeze the server, and kill it only at `kill_at`. An older guard reads it as `Ask`.
     Defer { epoch: Epoch, kill_at: ClockReading },
@@ -30,7 +30,6 @@ pub enum Frame {
 }
 
 impl Frame {
-    /// The frame as it is sent.
     #[must_use]
     pub fn encode(self) -> [u8; LENGTH] {
         let none = ClockReading::default();
@@ -53,7 +52,7 @@ impl Frame {
         bytes
     }
 
-    /// Reads a frame; `None` if it is of another version, or no frame at all.
+    /// Decodes a frame. Returns `None` if it is invalid or of another version.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Frame> {
         let bytes: &[u8; LENGTH] = bytes.try_into().ok()?;
@@ -143,7 +142,7 @@ mod tests {
         ) {
             let read = Frame::decode(&bytes);
             prop_assert!(read.is_none() || bytes.len() == LENGTH);
-            // A deadline is never made up: it is in the bytes, or there is none.
+            // A decoded deadline must be exactly the one in the bytes.
             if let Some(Frame::Arm { epoch, until } | Frame::Armed { epoch, until }) = read {
                 let kind = u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]);
                 let again = if kind == 2 { Frame::Arm { epoch, until } } else { Frame::Armed { epoch, until } };

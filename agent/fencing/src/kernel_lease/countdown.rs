@@ -1,29 +1,31 @@
-//! From a deadline on our clocks to a number of milliseconds for the kernel's timer, and back.
+//! Converts a lease deadline into a timeout for the kernel's timer, and checks a timeout against a deadline.
 //!
-//! The kernel takes only "so long from now", counts it by `CLOCK_MONOTONIC`, and "now" is when it comes to read our
-//! message. So a countdown is set first where it has no effect, and only counts once a look at the clocks *after* the
-//! call shows that it ends before the deadline, however late it began.
+//! The kernel accepts only a relative timeout. It counts `CLOCK_MONOTONIC` from the moment it reads the message, which
+//! may be arbitrarily late. So a timeout is first set on the inactive timer. It is activated only if a clock reading
+//! *after* the call shows that it expires before the deadline.
 
 use agent_core::time::ClockReading;
 use std::time::Duration;
 
-/// How much of what remains is asked for. The rest is what the two looks at the clock may lie apart (a sixteenth of what
-/// remains), and [`SLOWEST`].
+/// The fraction of the remaining time that is used as the timeout. The rest allows for [`SLOWEST`], and for the time
+/// between the two clock readings (a sixteenth of the remaining time).
 const ASKED: (u32, u32) = (5, 6);
-/// The kernel's timer runs at the rate of `CLOCK_MONOTONIC`, which time daemons slow down: `adjtimex` by at most 10 % and
-/// 500 ppm, chronyd by 8.3 %. A countdown of 8 takes less than 9 by `CLOCK_MONOTONIC_RAW`.
+/// The kernel's timer follows `CLOCK_MONOTONIC`, which time daemons can slow down: `adjtimex` by at most 10% plus 500
+/// ppm, and chronyd by 8.3%. A timeout of 8 units therefore takes less than 9 on `CLOCK_MONOTONIC_RAW`.
 const SLOWEST: (u32, u32) = (9, 8);
-/// Less is not worth opening for. Also keeps the kernel's rounding, down to its tick of 1 to 10 ms, from mattering.
+/// A shorter timeout is not worth opening the filter for. This also makes the kernel's rounding down to its tick of 1
+/// to 10 ms irrelevant.
 const SHORTEST: Duration = Duration::from_millis(20);
 
-/// A length for the kernel's timer.
+/// A timeout for the kernel's timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Countdown {
     milliseconds: u32,
 }
 
 impl Countdown {
-    /// The one to ask for at `now`, so that it ends before `deadline`. `None` if too little remains.
+    /// Returns the timeout to request at `now` so that it expires before `deadline`, or `None` if too little time
+    /// remains.
     pub(super) fn until(deadline: ClockReading, now: ClockReading) -> Option<Countdown> {
         let asked = now.until_any(deadline) * ASKED.0 / ASKED.1;
         if asked < SHORTEST {
@@ -33,7 +35,7 @@ impl Countdown {
         Some(Countdown { milliseconds })
     }
 
-    /// Whether it ends before `deadline` for certain if it began at `now` or earlier.
+    /// Returns whether the timeout is certain to expire before `deadline`, if it started at or before `now`.
     pub(super) fn ends_before(self, deadline: ClockReading, now: ClockReading) -> bool {
         let longest = Duration::from_millis(self.milliseconds.into()) * SLOWEST.0 / SLOWEST.1;
         longest < now.until_any(deadline)
@@ -61,7 +63,7 @@ mod tests {
         let countdown = Countdown::until(deadline, at(0, 0)).expect("two seconds remain");
         assert_eq!(countdown.milliseconds(), 1_666);
         assert!(countdown.ends_before(deadline, at(120, 120)));
-        // adjtimex: a tick of 9,000 instead of 10,000 microseconds, and 500 ppm.
+        // The slowest rate that adjtimex allows: a tick of 9,000 instead of 10,000 microseconds, and 500 ppm.
         let slowest_rate = 0.9 - 0.0005;
         assert!(120.0 + 1_666.0 / slowest_rate < 2_000.0);
     }
@@ -78,7 +80,7 @@ mod tests {
     #[test]
     fn the_clock_that_says_less_remains_is_believed() {
         let deadline = at(2_000, 2_000);
-        // 900 ms of suspend, which only one of the clocks has counted.
+        // Only one of the clocks has counted 900 ms of suspend.
         let countdown = Countdown::until(deadline, at(1_400, 500)).expect("600 ms remain");
         assert_eq!(countdown.milliseconds(), 500);
         assert!(!countdown.ends_before(deadline, at(500, 1_500)));

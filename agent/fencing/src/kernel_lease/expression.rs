@@ -1,4 +1,4 @@
-//! The parts that rules are made of.
+//! Encodes the expressions of nf_tables rules. Most methods are documented with their `nft` syntax.
 
 use super::message::Messages;
 use super::netfilter as nf;
@@ -10,21 +10,21 @@ const REGISTER: u32 = libc::NFT_REG_1 as u32;
 const NETWORK: u32 = libc::NFT_PAYLOAD_NETWORK_HEADER as u32;
 const TRANSPORT: u32 = libc::NFT_PAYLOAD_TRANSPORT_HEADER as u32;
 
-/// Where a packet carries the port of the guarded server.
+/// Selects the TCP header field that holds the server's port.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Port {
-    /// `tcp dport`: packets to the server.
+    /// `tcp dport`, for packets to the server.
     Destination,
-    /// `tcp sport`: packets of the server.
+    /// `tcp sport`, for packets from the server.
     Source,
 }
 
-/// RST and ACK of the TCP header's byte of flags.
+/// Bits in the flags byte of the TCP header.
 const RST: u8 = 0x04;
 const RST_ACK: u8 = 0x14;
 const SYN: u8 = 0x02;
 
-/// The expressions of one rule, in the order in which they are to be tried.
+/// Appends the expressions of one rule, in evaluation order.
 pub(super) struct Expressions<'a>(pub(super) &'a mut Messages);
 
 impl Expressions<'_> {
@@ -80,7 +80,7 @@ impl Expressions<'_> {
         .compare(libc::NFT_CMP_EQ, &[value])
     }
 
-    /// `meta l4proto tcp`, and the port into the register.
+    /// Matches `meta l4proto tcp`, and loads the port into the register.
     fn tcp_port(&mut self, which: Port) -> &mut Self {
         let offset = match which {
             Port::Source => 0,
@@ -130,7 +130,7 @@ impl Expressions<'_> {
             IpAddr::V6(_) => libc::NFPROTO_IPV6,
         };
         self.meta_is(libc::NFT_META_NFPROTO, protocol as u8);
-        // Offsets of the source address in the two headers; the destination follows it.
+        // The offsets are those of the source and destination addresses in the IPv4 and IPv6 headers.
         match address {
             IpAddr::V4(address) => {
                 let offset = if matches!(which, Port::Source) { 12 } else { 16 };
@@ -213,7 +213,7 @@ impl Expressions<'_> {
         });
     }
 
-    /// `accept`: ends the table's part, other tables still have theirs.
+    /// `accept`. This ends the evaluation of this table only; other tables still see the packet.
     pub(super) fn accept(&mut self) {
         self.verdict(|m| m.number(nf::NFTA_VERDICT_CODE, libc::NF_ACCEPT as u32));
     }
@@ -236,7 +236,7 @@ impl Expressions<'_> {
     }
 }
 
-/// The inside of a verdict that says `jump CHAIN`.
+/// Encodes the attributes of a `jump CHAIN` verdict.
 pub(super) fn jump_to(m: &mut Messages, chain: &str) {
     m.number(nf::NFTA_VERDICT_CODE, libc::NFT_JUMP as u32);
     m.text(nf::NFTA_VERDICT_CHAIN, chain);

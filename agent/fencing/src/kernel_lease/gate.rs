@@ -1,4 +1,4 @@
-//! The gate itself: what may be done to the table, and in which order.
+//! The packet filter of the kernel lease: the operations on its nf_tables table, and their required order.
 
 use super::countdown::Countdown;
 use super::error::KernelLeaseError;
@@ -11,20 +11,20 @@ use agent_core::time::ClockReading;
 use nix::errno::Errno;
 use std::time::Duration;
 
-/// Reads the two clocks of the lease, now.
+/// Reads both lease clocks.
 pub type Clock = Box<dyn Fn() -> ClockReading + Send>;
 
-/// What lets packets through.
+/// The condition under which the filter passes packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GateState {
-    /// No lease is needed: the server is a standby, or does not run.
+    /// All packets pass, because the server is a standby or is not running.
     Unarmed,
-    /// Clients are let through while the kernel's timer runs, if one is in force.
+    /// Packets pass only while there is an active timer and it has not expired.
     Armed { in_force: bool },
 }
 
-/// The table in the kernel, and the socket by which it is changed. All calls return at once, unless another process is
-/// changing packet rules at that moment; no disk and, after [`Gate::attach`], no allocation is involved.
+/// The table in the kernel, and the netlink socket that changes it. Calls block only while another process is changing
+/// packet rules. They never access a disk, and do not allocate after [`Gate::attach`].
 pub struct Gate {
     netlink: Netlink,
     messages: Messages,
@@ -35,30 +35,30 @@ pub struct Gate {
     in_force: Option<Turn>,
 }
 
-/// How often a renewal that took too long is begun again, with a new look at the clocks.
+/// The number of attempts at a renewal. One that took too long is repeated with a new clock reading.
 const TRIES: u32 = 2;
 
-/// How long the timer of a trial is.
+/// The timeout that a support probe uses.
 const TRIAL: Duration = Duration::from_secs(1);
 
-/// Nobody else changes the table, and it outlives the process.
+/// Table flags that keep other processes from changing the table, and let it outlive this process.
 const PROTECTED: u32 = nf::NFT_TABLE_F_OWNER | nf::NFT_TABLE_F_PERSIST;
 
-/// The table as it was found.
+/// The properties of a table that already exists.
 struct Found {
     ours: bool,
     flags: u32,
 }
 
 impl Gate {
-    /// Finds the table that an earlier process has left, with its state, or makes it, unarmed. One with another layout is
-    /// replaced by one that is armed and shut, since nothing else can be said of it.
+    /// Takes over the table that an earlier process has left, with its state, or creates an unarmed one. A table with
+    /// another layout is replaced by an armed and closed one, because its state is unknown.
     ///
     /// The table is in the network namespace of the calling thread.
     ///
     /// # Errors
-    /// If it cannot be had here ([`KernelLeaseError::NotPermitted`], [`KernelLeaseError::Unsupported`]), or is in the
-    /// hands of another process ([`KernelLeaseError::Taken`]).
+    /// Fails if the kernel lease is unavailable ([`KernelLeaseError::NotPermitted`],
+    /// [`KernelLeaseError::Unsupported`]), or another process owns the table ([`KernelLeaseError::Taken`]).
     pub fn attach(place: Place, clock: Clock) -> Result<Gate, KernelLeaseError> {
         let mut gate = Gate::new(place, clock)?;
         match gate.look()? {
@@ -76,10 +76,8 @@ impl Gate {
         Ok(gate)
     }
 
-    /// The gate that an earlier process has left, if there is one, whatever its layout. Nothing is made.
-    ///
-    /// # Errors
-    /// As [`Gate::attach`].
+    /// Takes over the table that an earlier process has left, whatever its layout. Creates nothing. Fails like
+    /// [`Gate::attach`].
     pub fn find(place: Place, clock: Clock) -> Result<Option<Gate>, KernelLeaseError> {
         let mut gate = Gate::new(place, clock)?;
         let Some(found) = gate.look()? else {
@@ -89,7 +87,7 @@ impl Gate {
         Ok(Some(gate))
     }
 
-    /// A new table that others may change too, as on kernels before 6.9.
+    /// Creates a table that other processes may change too, as on kernels before 6.9.
     #[cfg(test)]
     pub(super) fn attach_unprotected(place: Place, clock: Clock) -> Result<Gate, KernelLeaseError> {
         let mut gate = Gate::new(place, clock)?;
@@ -110,7 +108,6 @@ impl Gate {
         })
     }
 
-    /// What lets packets through.
     #[must_use]
     pub fn state(&self) -> GateState {
         if self.armed {
@@ -122,22 +119,22 @@ impl Gate {
         }
     }
 
-    /// Whether other processes are kept from changing the table, `nft flush ruleset` included (Linux 6.9 and later).
+    /// Returns whether other processes are prevented from changing the table, even by `nft flush ruleset` (Linux 6.9
+    /// and later).
     #[must_use]
     pub fn is_protected(&self) -> bool {
         self.table_flags & nf::NFT_TABLE_F_OWNER != 0
     }
 
-    /// Lets clients through until a little before `deadline`, and arms the gate if it is not: packets in between see the
-    /// state before or after, nothing else.
+    /// Passes traffic until shortly before `deadline`, and arms the filter in the same atomic step if it is unarmed.
     ///
-    /// The timer is set where it has no effect, and put in force by a second call only when the clocks, read in between,
-    /// show that it ends before the deadline. Whatever this process is held up by, and where: it opens for nothing
-    /// that lasts longer. A timer that was put in force earlier goes on as it is if this fails.
+    /// The inactive timer is set first. A second call activates it only if the clocks, read in between, show that it
+    /// expires before the deadline. So no delay of this process, wherever it occurs, can keep the filter open past the
+    /// deadline. On failure, the previously active timer keeps running.
     ///
     /// # Errors
-    /// [`KernelLeaseError::TooLate`], [`KernelLeaseError::TooSlow`], or what the kernel says. After
-    /// [`KernelLeaseError::Disturbed`] call [`Gate::mend`].
+    /// Returns [`KernelLeaseError::TooLate`], [`KernelLeaseError::TooSlow`] or the kernel's error. After
+    /// [`KernelLeaseError::Disturbed`], call [`Gate::mend`].
     pub fn open_until(&mut self, deadline: ClockReading) -> Result<(), KernelLeaseError> {
         for _ in 0..TRIES {
             let Some(countdown) = Countdown::until(deadline, (self.clock)()) else {
@@ -162,18 +159,18 @@ impl Gate {
         Err(KernelLeaseError::TooSlow)
     }
 
-    /// Until `until`, an expired lease drops packets instead of resetting their connections.
+    /// Makes an expired lease drop packets instead of resetting their connections, up to the time `until`.
     ///
     /// # Errors
-    /// The kernel's error. Connections are then reset.
+    /// Returns the kernel's error. Connections are then reset.
     pub fn keep_connections(&mut self, until: ClockReading) -> Result<(), KernelLeaseError> {
         let milliseconds = u64::try_from((self.clock)().until_any(until).as_millis()).unwrap_or(0);
         self.change(|place, m| place.keep_connections(m, milliseconds))
     }
 
-    /// Does all that opening does to the kernel, without arming.
+    /// Performs the kernel operations of a renewal without arming the filter, to test that they are supported.
     pub(super) fn try_timer(&mut self) -> Result<(), KernelLeaseError> {
-        // A trial that was cut short may have left one behind.
+        // An interrupted probe may have left an active timer.
         let (turn, was_in_force) = (self.next_turn(), self.in_force.is_some());
         let deadline = (self.clock)().plus(TRIAL);
         if let Some(countdown) = Countdown::until(deadline, (self.clock)()) {
@@ -184,14 +181,14 @@ impl Gate {
             .map_err(KernelLeaseError::Unsupported)
     }
 
-    /// Refuses clients from now on, and arms the gate if it is not.
+    /// Blocks traffic from now on, and arms the filter if it is unarmed.
     ///
     /// # Errors
-    /// What the kernel says; a timer that is in force still ends by itself.
+    /// Returns the kernel's error. An active timer still expires on its own.
     pub fn close(&mut self) -> Result<(), KernelLeaseError> {
         let was_in_force = self.in_force.is_some();
         self.change(|place, m| {
-            // Also if it is so already: the table may have been removed.
+            // Arm it even if it already is, to detect a removed table.
             place.arm(m);
             if was_in_force {
                 place.put_out_of_force(m);
@@ -202,11 +199,11 @@ impl Gate {
         Ok(())
     }
 
-    /// Lets everybody through from now on, lease or not. Only for a server that is a standby, or that has ended and will
-    /// be started as one.
+    /// Passes all traffic from now on, without a lease. Use it only for a server that is a standby, or has stopped and
+    /// will start as one.
     ///
     /// # Errors
-    /// What the kernel says; the gate then still asks for a lease.
+    /// Returns the kernel's error. The filter then stays armed.
     pub fn disarm(&mut self) -> Result<(), KernelLeaseError> {
         let was_in_force = self.in_force.is_some();
         if !self.armed {
@@ -223,11 +220,8 @@ impl Gate {
         Ok(())
     }
 
-    /// Makes the table anew after somebody else has removed or changed it. If the gate was armed, so is the new one, and
-    /// it is shut.
-    ///
-    /// # Errors
-    /// As [`Gate::attach`].
+    /// Recreates the table after another process has removed or changed it. If the filter was armed, the new table is
+    /// armed and closed. Fails like [`Gate::attach`].
     pub fn mend(&mut self) -> Result<(), KernelLeaseError> {
         self.in_force = None;
         let exists = self.look()?.is_some();
@@ -235,9 +229,6 @@ impl Gate {
     }
 
     /// Removes the table.
-    ///
-    /// # Errors
-    /// What the kernel says.
     pub fn remove(mut self) -> Result<(), KernelLeaseError> {
         self.change(Place::remove)
     }
@@ -253,8 +244,7 @@ impl Gate {
         }
     }
 
-    /// Makes the table, in place of another one if that `exists`. Tried with the protection that newer kernels give,
-    /// then without.
+    /// Creates the table, replacing the old one if it `exists`. Falls back to an unprotected table on older kernels.
     fn make(&mut self, exists: bool) -> Result<(), KernelLeaseError> {
         let armed = self.armed;
         loop {
@@ -277,7 +267,6 @@ impl Gate {
         }
     }
 
-    /// The timer that is not in force.
     fn next_turn(&self) -> Turn {
         self.in_force.map_or(Turn::A, Turn::other)
     }
@@ -350,14 +339,14 @@ impl Gate {
     fn refused(&self, cause: Errno) -> KernelLeaseError {
         let table = self.place.table.clone();
         match cause {
-            // What was there is not, or what was not there is.
+            // An element is unexpectedly missing or present.
             Errno::ENOENT | Errno::EEXIST => KernelLeaseError::Disturbed { table, cause },
             _ => KernelLeaseError::Refused { table, cause },
         }
     }
 }
 
-/// Which timer an element of the map names.
+/// Returns the timer that an element of the `lease` map refers to.
 fn timer_in_force(attributes: &[u8]) -> Option<Turn> {
     let element = attribute(attributes, nf::NFTA_SET_ELEM_LIST_ELEMENTS)
         .and_then(|list| attribute(list, nf::NFTA_LIST_ELEM))?;

@@ -1,4 +1,4 @@
-//! The thread that carries out what the lease wants of the gate.
+//! The worker thread that applies the lease's requests to the packet filter.
 
 use super::error::KernelLeaseError;
 use super::gate::{Gate, GateState};
@@ -8,46 +8,46 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// The pause before something that failed is tried again.
+/// The delay before a failed operation is retried.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// What is wanted of the gate.
+/// A requested or applied state of the filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wanted {
-    /// No lease is needed: no server of this node writes under the epoch, or an earlier one, now or later. It has ended, or
-    /// is a standby that will not be promoted under it.
+    /// No lease is needed, because no server of this node will write in this epoch or an earlier one. It has stopped,
+    /// or is a standby that will not be promoted in that epoch.
     Unarmed,
-    /// The lease is over, or not yet there.
+    /// The lease has expired or has not begun.
     Closed,
-    /// The lease lasts so long.
+    /// The lease lasts until this deadline.
     OpenUntil(ClockReading),
 }
 
-/// How far it has come.
+/// The worker's progress and statistics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Standing {
-    /// The newest order that was carried out, or given up because its deadline was too near.
+    /// The number of the newest request that was applied, or dropped because its deadline was too close.
     pub order: u64,
-    /// What is so since then. [`Wanted::OpenUntil`] ends by itself, a little before the time it names.
+    /// The resulting state. [`Wanted::OpenUntil`] expires on its own shortly before its deadline.
     pub state: Wanted,
-    /// Renewals since the start.
+    /// The number of renewals since the start.
     pub renewals: u64,
-    /// The longest that a renewal took.
+    /// The duration of the slowest renewal.
     pub slowest: Duration,
-    /// Why the newest order is not carried out yet, or had to be given up.
+    /// The reason why the newest request is not applied yet or was dropped.
     pub trouble: Option<KernelLeaseError>,
     /// Whether the kernel keeps other programs from changing the table.
     pub protected: bool,
 }
 
-/// The gate, for threads that must not wait: each order only leaves a note for the thread that talks to the kernel. An
-/// order that was not carried out yet when the next one comes is dropped.
+/// A non-blocking handle to the packet filter. Each call only stores a request for the worker thread, and replaces any
+/// request that is still pending.
 ///
-/// Orders come from several threads, so each names its epoch: one for an older epoch changes nothing, and neither does one
-/// for an epoch that was ended by [`Wanted::Unarmed`]. A receipt that comes late cannot disarm a new primary.
+/// Requests come from several threads, so each names its epoch. A request is ignored if its epoch is older, or was
+/// ended by [`Wanted::Unarmed`]. A late fence receipt therefore cannot disarm a new primary.
 ///
-/// Nothing depends on that thread being in time: it cannot open for longer than the lease, and what it does not close
-/// closes itself.
+/// Safety does not depend on the worker being timely: it cannot open the filter beyond the lease, and the filter closes
+/// on its own.
 #[derive(Clone)]
 pub struct KernelLease {
     shared: Arc<Shared>,
@@ -71,7 +71,7 @@ struct Order {
 }
 
 impl Order {
-    /// Takes a newer order over, unless it is out of date.
+    /// Replaces the request, unless the new one is outdated.
     fn take(&mut self, epoch: Epoch, wanted: Wanted) {
         let ended = epoch == self.epoch && self.wanted == Wanted::Unarmed;
         if epoch < self.epoch || ended {
@@ -84,14 +84,11 @@ impl Order {
 }
 
 impl KernelLease {
-    /// Starts the thread. The gate stays as it is until the first order.
-    ///
-    /// # Errors
-    /// If the operating system gives no thread.
+    /// Starts the worker thread. The filter is unchanged until the first request.
     pub fn start(gate: Gate) -> std::io::Result<KernelLease> {
         let state = match gate.state() {
             GateState::Unarmed => Wanted::Unarmed,
-            // A timer that an earlier process has put in force is not ours to vouch for.
+            // A timer that an earlier process has activated cannot be relied on.
             GateState::Armed { .. } => Wanted::Closed,
         };
         let shared = Arc::new(Shared {
@@ -122,8 +119,8 @@ impl KernelLease {
         Ok(lease)
     }
 
-    /// Says what is wanted from now on in an epoch of this node, without waiting. The number, of this order or of the one
-    /// that makes it out of date, is for [`KernelLease::carried_out`].
+    /// Requests a state for an epoch of this node, without blocking. Returns the number of this request, or of the one
+    /// that supersedes it, for [`KernelLease::carried_out`].
     pub fn want(&self, epoch: Epoch, wanted: Wanted) -> u64 {
         let mut order = self.shared.lock();
         order.take(epoch, wanted);
@@ -133,7 +130,7 @@ impl KernelLease {
         number
     }
 
-    /// See [`Gate::keep_connections`]. Returns the number of the order, without waiting.
+    /// See [`Gate::keep_connections`]. Returns the number of the request, without blocking.
     pub fn keep_connections(&self, until: ClockReading) -> u64 {
         let mut order = self.shared.lock();
         order.keep_until = Some(until);
@@ -152,8 +149,8 @@ impl KernelLease {
         order.number
     }
 
-    /// Call it before killing the server. The replies that were held back are then turned into resets when its sockets
-    /// close, instead of reaching the clients after a failover. Blocks briefly.
+    /// Stops holding back packets. Call it before killing the server: the held replies then become resets when its
+    /// sockets close, instead of reaching clients after a failover. Blocks briefly.
     pub fn reset_connections(&self) {
         let never = ClockReading::default();
         let latest = *self.shared.lock();
@@ -166,8 +163,8 @@ impl KernelLease {
         }
     }
 
-    /// Waits until that order, or a later one, was carried out: before a promotion, that the gate is armed and open. Has no
-    /// limit of its own.
+    /// Waits, without a timeout, until this request or a later one is applied. A promotion uses this to wait until the
+    /// filter is armed and open.
     pub async fn carried_out(&self, order: u64) -> Standing {
         let mut standing = self.watch();
         // The sender lives as long as `self`.
@@ -178,13 +175,13 @@ impl KernelLease {
         reached.unwrap_or_else(|_| self.standing())
     }
 
-    /// How far it has come.
+    /// Returns the current status.
     #[must_use]
     pub fn standing(&self) -> Standing {
         self.shared.standing.borrow().clone()
     }
 
-    /// Sees each change.
+    /// Returns a channel that receives each status change.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Standing> {
         self.shared.standing.subscribe()
@@ -255,7 +252,7 @@ impl Shared {
     }
 }
 
-/// Does what is wanted, if need be on a table that is made anew first.
+/// Applies a state, and recreates the table first if another process has changed it.
 fn carry_out(gate: &mut Gate, wanted: Wanted) -> Result<(), KernelLeaseError> {
     match apply(gate, wanted) {
         Err(error @ KernelLeaseError::Disturbed { .. }) => {
@@ -322,7 +319,7 @@ mod tests {
         }
     }
 
-    /// As on a kernel older than 6.9, where `nft flush ruleset` takes our table with it.
+    /// Simulates a kernel older than 6.9, where `nft flush ruleset` removes the table.
     #[test]
     fn a_table_that_somebody_removed_is_made_anew_and_armed() {
         let outcome = std::thread::spawn(|| {

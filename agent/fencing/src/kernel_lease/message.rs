@@ -1,19 +1,19 @@
-//! Netlink messages, written into a buffer that is used again and again: nothing is allocated for a renewal.
+//! Encodes and parses netlink messages. The encoder reuses its buffer, so a renewal does not allocate.
 
 use super::netfilter::{FAMILY, SUBSYSTEM};
 
-/// More than the largest batch, the creation of the table, needs.
+/// The buffer size, which exceeds the largest batch: the creation of the table.
 const ROOM: usize = 8 * 1024;
 /// `sizeof(struct nlmsghdr)`.
 pub(super) const HEADER: usize = 16;
-/// `sizeof(struct nfgenmsg)`, behind that header in each message of netfilter.
+/// `sizeof(struct nfgenmsg)`, which follows the netlink header in each netfilter message.
 pub(super) const FAMILY_HEADER: usize = 4;
-/// `NLA_F_NESTED`: the attribute holds attributes.
+/// `NLA_F_NESTED`: the attribute contains other attributes.
 const NESTED: u16 = 1 << 15;
-/// `NLA_TYPE_MASK` without the two flags on top.
+/// `NLA_TYPE_MASK`, which removes the two flag bits.
 const KIND_MASK: u16 = !(3 << 14);
 
-/// Messages for the kernel, one behind the other.
+/// A buffer of consecutive messages for the kernel.
 pub(super) struct Messages {
     bytes: Vec<u8>,
     sequence: u32,
@@ -29,22 +29,22 @@ impl Messages {
         }
     }
 
-    /// What is to be sent.
+    /// Returns the encoded messages.
     pub(super) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The number that the answers to these messages carry.
+    /// Returns the sequence number that the replies to these messages carry.
     pub(super) fn sequence(&self) -> u32 {
         self.sequence
     }
 
-    /// How many confirmations the kernel owes for these messages.
+    /// Returns the number of acknowledgments that these messages request.
     pub(super) fn confirmations(&self) -> usize {
         self.confirmations
     }
 
-    /// Starts again, with one question that changes nothing.
+    /// Replaces the buffer's content with one read-only query.
     pub(super) fn question(&mut self, kind: u16, fill: impl FnOnce(&mut Messages)) {
         self.restart();
         self.one(SUBSYSTEM | kind, libc::NLM_F_ACK as u16, FAMILY, 0, fill);
@@ -57,7 +57,7 @@ impl Messages {
         self.confirmations = 1;
     }
 
-    /// Starts again, with a batch: the kernel does all of it at one instant, or nothing.
+    /// Replaces the buffer's content with a batch, which the kernel applies atomically.
     pub(super) fn batch(&mut self, fill: impl FnOnce(&mut Messages)) {
         self.restart();
         let subsystem = libc::NFNL_SUBSYS_NFTABLES as u16;
@@ -67,7 +67,7 @@ impl Messages {
         self.one(libc::NFNL_MSG_BATCH_END as u16, 0, edge, subsystem, |_| {});
     }
 
-    /// Adds one change to a batch. The kernel is asked to confirm each.
+    /// Adds one change to a batch, and requests an acknowledgment for it.
     pub(super) fn change(&mut self, kind: u16, flags: i32, fill: impl FnOnce(&mut Messages)) {
         let flags = (flags | libc::NLM_F_ACK) as u16;
         self.one(SUBSYSTEM | kind, flags, FAMILY, 0, fill);
@@ -87,7 +87,7 @@ impl Messages {
         self.bytes
             .extend((flags | libc::NLM_F_REQUEST as u16).to_ne_bytes());
         self.bytes.extend(self.sequence.to_ne_bytes());
-        // The sender's port number; the kernel knows it.
+        // The sender's port ID, which the kernel fills in.
         self.bytes.extend([0; 4]);
         self.bytes.extend([family, libc::NFNETLINK_V0 as u8]);
         self.bytes.extend(resource.to_be_bytes());
@@ -96,27 +96,27 @@ impl Messages {
         self.bytes[start..start + 4].copy_from_slice(&length.to_ne_bytes());
     }
 
-    /// An attribute with plain bytes in it.
+    /// Appends an attribute with raw bytes.
     pub(super) fn bytes_of(&mut self, kind: u16, value: &[u8]) {
         self.bytes_with(kind, |bytes| bytes.extend(value));
     }
 
-    /// The same, for bytes that are put together.
+    /// Appends an attribute whose bytes `fill` writes.
     pub(super) fn bytes_with(&mut self, kind: u16, fill: impl FnOnce(&mut Vec<u8>)) {
         self.attribute(kind, |m| fill(&mut m.bytes));
     }
 
-    /// An attribute with a number in it, in network byte order as nf_tables has all of them.
+    /// Appends a 32-bit attribute in network byte order, which nf_tables uses for all numbers.
     pub(super) fn number(&mut self, kind: u16, value: u32) {
         self.bytes_of(kind, &value.to_be_bytes());
     }
 
-    /// The same with 64 bits.
+    /// Appends a 64-bit attribute in network byte order.
     pub(super) fn long_number(&mut self, kind: u16, value: u64) {
         self.bytes_of(kind, &value.to_be_bytes());
     }
 
-    /// An attribute with a text in it, ended by a zero.
+    /// Appends a NUL-terminated string attribute.
     pub(super) fn text(&mut self, kind: u16, value: &str) {
         self.attribute(kind, |m| {
             m.bytes.extend(value.as_bytes());
@@ -124,7 +124,7 @@ impl Messages {
         });
     }
 
-    /// An attribute with attributes in it.
+    /// Appends an attribute that contains other attributes.
     pub(super) fn nest(&mut self, kind: u16, fill: impl FnOnce(&mut Messages)) {
         self.attribute(kind | NESTED, fill);
     }
@@ -134,7 +134,7 @@ impl Messages {
         self.bytes.extend([0; 2]);
         self.bytes.extend(kind.to_ne_bytes());
         fill(self);
-        // The length counts what is inside, but not the padding behind it. No attribute of ours comes near 64 KiB.
+        // The length excludes the trailing padding. No attribute here comes near 64 KiB.
         let length = (self.bytes.len() - start) as u16;
         self.bytes[start..start + 2].copy_from_slice(&length.to_ne_bytes());
         while !self.bytes.len().is_multiple_of(4) {
@@ -149,7 +149,7 @@ pub(super) struct Answer<'a> {
     /// `nlmsg_type`.
     pub(super) kind: u16,
     pub(super) sequence: u32,
-    /// What follows the netlink header.
+    /// The bytes after the netlink header.
     pub(super) body: &'a [u8],
 }
 
@@ -159,7 +159,7 @@ impl Answer<'_> {
         if ![libc::NLMSG_ERROR, libc::NLMSG_DONE].contains(&i32::from(self.kind)) {
             return None;
         }
-        // A mangled answer is no confirmation.
+        // A truncated reply must not count as an acknowledgment.
         let code = self
             .body
             .first_chunk::<4>()
@@ -168,7 +168,7 @@ impl Answer<'_> {
     }
 }
 
-/// Takes a datagram of the kernel apart.
+/// Splits a datagram from the kernel into its messages.
 pub(super) fn answers(datagram: &[u8]) -> impl Iterator<Item = Answer<'_>> {
     let mut rest = datagram;
     std::iter::from_fn(move || {
@@ -184,7 +184,7 @@ pub(super) fn answers(datagram: &[u8]) -> impl Iterator<Item = Answer<'_>> {
     })
 }
 
-/// The value of the first attribute of that kind.
+/// Returns the value of the first attribute of that kind.
 pub(super) fn attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
     let mut rest = attributes;
     while let Some(header) = rest.first_chunk::<4>() {
@@ -198,7 +198,7 @@ pub(super) fn attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
     None
 }
 
-/// A text attribute's value, without the zero at its end.
+/// Returns a string attribute's value without its terminating NUL.
 pub(super) fn text(value: &[u8]) -> Option<&str> {
     std::str::from_utf8(value.strip_suffix(&[0]).unwrap_or(value)).ok()
 }
@@ -274,7 +274,7 @@ mod tests {
         assert_eq!(attribute(&[0, 0, 1, 0], 1), None);
     }
 
-    /// What is read of an answer, whatever the answer is.
+    /// Runs every parser on each message of a datagram.
     fn read_all(datagram: &[u8]) -> Vec<(Option<i32>, usize)> {
         let mut read = Vec::new();
         for answer in answers(datagram) {
@@ -327,13 +327,13 @@ mod tests {
             faults in Just(()).prop_flat_map(|()| mangled::bytes_once(&[0; 36])),
             struck in any::<proptest::sample::Index>(),
         ) {
-            // struct nlmsgerr: the error, then the header of the message that is refused.
+            // `struct nlmsgerr`: the error, then the header of the rejected message.
             let mut bytes = 36_u32.to_ne_bytes().to_vec();
             bytes.extend((libc::NLMSG_ERROR as u16).to_ne_bytes());
             bytes.extend([0; 10]);
             bytes.extend((-code).to_ne_bytes());
             bytes.extend([0; 16]);
-            // Anywhere but in the number itself.
+            // Corrupt any byte except those of the error number.
             let at = struck.index(bytes.len());
             if !(16..20).contains(&at) {
                 bytes[at] ^= faults.first().copied().unwrap_or(1) | 1;

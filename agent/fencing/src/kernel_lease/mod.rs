@@ -1,16 +1,19 @@
-//! The kernel lease: clients of PostgreSQL are let through only while a timer in the kernel runs, and the agent sets that
-//! timer to end before its lease does. A server whose agent is frozen, starved or dead stops answering by itself.
+//! The kernel lease: PostgreSQL's traffic passes only while a kernel timer runs, and the agent sets that timer to
+//! expire before its lease. A server whose agent is frozen, starved or dead therefore stops replying.
 //!
-//! nf_tables does it: packets to and from the server's port pass only while a set holds the port, and the kernel drops
-//! such an element when its time is over. The agent talks to the kernel by netlink, in its own process ([`Gate`]); no
-//! `nft` program, no disk and no memory allocation is involved in a renewal. [`KernelLease`] is the same for threads
-//! that must not wait. The table is described in `ruleset.rs`, the proof and its limits are in `docs/safety.md`.
+//! It is built on nf_tables. Packets to and from the server's port pass only while a set contains that port, and the
+//! kernel removes the element when its timeout expires. The agent uses netlink directly ([`Gate`]), so a renewal
+//! involves no `nft` program, disk access or memory allocation. [`KernelLease`] provides the same for threads that must
+//! not block. `ruleset.rs` describes the table, and `docs/safety.md` has the proof and its limits.
 //!
-//! *Invariant:* a timer is in force only if the clocks, read after it was set, showed that it ends before a deadline of
-//! the lease; a timer is set only while it is not in force; the message that puts it in force holds no time.
+//! Invariants:
+//! * A timer becomes active only if the clocks, read after it was set, show that it expires before a lease deadline.
+//! * A timer is set only while it is inactive.
+//! * The message that activates a timer contains no time.
 //!
-//! Of the crates that speak nf_tables, rustables is under the GPL, nftnl needs two C libraries, and nftnl-rs cannot make
-//! elements with a time limit; all of them allocate for each message. What is needed is small, so it is here.
+//! The netlink encoding is implemented here because little of it is needed, and no crate fits: rustables is under the
+//! GPL, nftnl needs two C libraries, nftnl-rs cannot create elements with a timeout, and all of them allocate for each
+//! message.
 
 mod countdown;
 mod error;

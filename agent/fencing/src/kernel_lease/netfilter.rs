@@ -1,7 +1,7 @@
-//! The kernel's numbers for nf_tables, by the kernel's own names.
+//! The nf_tables constants, under their kernel names.
 //!
-//! From `include/uapi/linux/netfilter/nf_tables.h` (attributes, expressions, flags) and `nfnetlink.h`; they are part of
-//! the kernel's promise to user space and never change. What the libc crate has is taken from there.
+//! They come from `include/uapi/linux/netfilter/nf_tables.h` (attributes, expressions, flags) and `nfnetlink.h`, and
+//! are part of the kernel's stable ABI. Constants that the libc crate has are taken from there.
 
 /// `NFNL_SUBSYS_NFTABLES << 8`: the upper half of the type of each nf_tables message.
 pub(super) const SUBSYSTEM: u16 = (libc::NFNL_SUBSYS_NFTABLES as u16) << 8;
@@ -23,10 +23,10 @@ pub(super) mod message {
     pub(in super::super) const DELSETELEM: u16 = libc::NFT_MSG_DELSETELEM as u16;
 }
 
-/// `enum nft_table_flags`: only the socket that made the table may change it, and `nft flush ruleset` leaves it alone.
-/// Linux 5.12.
+/// From `enum nft_table_flags`: only the socket that created the table may change it, and `nft flush ruleset` skips it.
+/// Requires Linux 5.12.
 pub(super) const NFT_TABLE_F_OWNER: u32 = 0x2;
-/// The table outlives its owner's socket and can then be taken over. Linux 6.9.
+/// The table outlives its owner's socket and can then be taken over. Requires Linux 6.9.
 pub(super) const NFT_TABLE_F_PERSIST: u32 = 0x4;
 
 pub(super) const NFTA_LIST_ELEM: u16 = 1;
@@ -117,7 +117,7 @@ pub(super) const NFTA_NAT_TYPE: u16 = 1;
 pub(super) const NFTA_NAT_FAMILY: u16 = 2;
 pub(super) const NFTA_NAT_REG_PROTO_MIN: u16 = 5;
 
-/// Key types as the `nft` program numbers them (`include/datatype.h`), so that it can print the sets.
+/// The key type as the `nft` program numbers it (`include/datatype.h`), so that `nft` can print the sets.
 pub(super) const NFT_TYPE_INET_SERVICE: u32 = 13;
-/// User data of tables and rules as libnftnl lays it out: a comment is entry 0.
+/// The type of a comment in the user data of tables and rules, in libnftnl's layout.
 pub(super) const UDATA_COMMENT: u8 = 0;

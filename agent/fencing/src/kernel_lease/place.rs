@@ -1,27 +1,27 @@
-//! Which server a table is about, and the table's name.
+//! Identifies the nf_tables table of a server.
 
 use sha2::{Digest, Sha256};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-/// Where the server listens, and the name of the table that guards it.
+/// The server's listen address, and the name of the table that filters it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
     pub(super) table: String,
     pub(super) port: u16,
-    /// `None`: all addresses.
+    /// `None` means all addresses.
     pub(super) address: Option<IpAddr>,
 }
 
-/// Distinguishes the tables of several agents on one host.
+/// Returns a short digest that distinguishes the tables of several agents on one host.
 pub(super) fn digest_of(state_dir: &Path) -> String {
     let digest = Sha256::digest(state_dir.as_os_str().as_encoded_bytes());
     digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl Place {
-    /// The place of the server that listens at `listen` and whose agent keeps its state in `state_dir`. Two agents on one
-    /// host have different ones; an agent that starts again has the same.
+    /// Returns the ID for the server that listens at `listen` and whose agent uses `state_dir`. It differs between
+    /// agents on one host, and is stable across restarts.
     #[must_use]
     pub fn new(listen: SocketAddr, state_dir: &Path) -> Place {
         let digest = digest_of(state_dir);
@@ -32,7 +32,7 @@ impl Place {
         }
     }
 
-    /// A place that nobody else uses, for a trial.
+    /// Returns the ID of a separate table for probing kernel support.
     pub(super) fn beside(&self) -> Place {
         Place {
             table: format!("{}_probe", self.table),
@@ -40,7 +40,7 @@ impl Place {
         }
     }
 
-    /// The table's name, for people: `nft list table inet NAME`.
+    /// Returns the table's name, as in `nft list table inet NAME`.
     #[must_use]
     pub fn table(&self) -> &str {
         &self.table
@@ -61,7 +61,7 @@ mod tests {
         assert_eq!(first.address, "10.0.0.1".parse().ok());
         assert_eq!(place("0.0.0.0:5432", "/x").address, None);
         assert_eq!(place("[::]:5432", "/x").address, None);
-        // NFT_NAME_MAXLEN is 256; `nft` wants a letter first.
+        // `NFT_NAME_MAXLEN` is 256, and `nft` requires a leading letter.
         assert!(first.table.starts_with("pgctl_5432_") && first.table.len() == 19);
     }
 }

@@ -30,7 +30,7 @@ pub struct Redirects {
 }
 
 impl Redirects {
-    /// The table of the agent that keeps its state in `state_dir`.
+    /// Returns the redirects of the agent that uses `state_dir`.
     #[must_use]
     pub fn of(state_dir: &Path) -> Redirects {
         Redirects {
@@ -38,7 +38,7 @@ impl Redirects {
         }
     }
 
-    /// Whether the table exists. Reloading a firewall can remove it.
+    /// Returns whether the table exists. Reloading a firewall can remove it.
     #[must_use]
     pub fn exist(&self) -> bool {
         let mut messages = Messages::new();
@@ -46,10 +46,10 @@ impl Redirects {
         Netlink::open().is_ok_and(|mut netlink| netlink.ask(&messages, |_| {}).is_ok())
     }
 
-    /// Replaces all redirects atomically. Established connections keep their destination, unless none is left.
+    /// Replaces all redirects atomically. Established connections keep their destination, unless no redirect is left.
     ///
     /// # Errors
-    /// The kernel's, such as `EPERM` without `CAP_NET_ADMIN`.
+    /// Returns the kernel's error, such as `EPERM` without `CAP_NET_ADMIN`.
     pub fn set(&self, redirects: &[Redirect]) -> Result<(), Errno> {
         if redirects.is_empty() && !self.exist() {
             return Ok(());
@@ -100,7 +100,8 @@ impl Redirects {
                     address if address.is_unspecified() => rule.is_for_this_host(),
                     address => rule.own_address_is(Port::Destination, address),
                 };
-                // Connection tracking takes the first packet that it sees of an older connection for a new one.
+                // Match only SYN packets, because connection tracking treats the first packet that it sees of an older
+                // connection as new.
                 rule.opens_connection().translate_port(redirect.to);
             });
         });

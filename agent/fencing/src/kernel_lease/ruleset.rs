@@ -42,10 +42,10 @@ const ARMED: &str = "armed";
 const LEASE: &str = "lease";
 const SUSPENDED: &str = "suspended";
 const CREATE: i32 = libc::NLM_F_CREATE;
-/// Fails where it is there already.
+/// Fails if the object already exists.
 const CREATE_NEW: i32 = libc::NLM_F_CREATE | libc::NLM_F_EXCL;
 
-/// The two timers, used by turns: one counts while the other is set.
+/// One of the two alternating timers. One is active while the other is being set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Turn {
     A,
@@ -76,7 +76,7 @@ impl Turn {
 }
 
 impl Place {
-    /// Makes the whole table, unarmed.
+    /// Creates the whole table, unarmed.
     pub(super) fn create(&self, m: &mut Messages, flags: u32) {
         self.table_message(m, CREATE_NEW, flags);
         self.install_rules(m);
@@ -153,7 +153,7 @@ impl Place {
         }
     }
 
-    /// For the next `milliseconds`, an expired lease resets no connection.
+    /// Keeps an expired lease from resetting connections for the next `milliseconds`.
     pub(super) fn keep_connections(&self, m: &mut Messages, milliseconds: u64) {
         m.change(message::DELSETELEM, 0, |m| {
             m.text(nf::NFTA_SET_ELEM_LIST_TABLE, &self.table);
@@ -166,19 +166,19 @@ impl Place {
         }
     }
 
-    /// Takes the table over from a process that has ended.
+    /// Takes over the table of a process that has exited.
     pub(super) fn take_over(&self, m: &mut Messages, flags: u32) {
         self.table_message(m, 0, flags);
     }
 
-    /// Removes the table with all that is in it.
+    /// Removes the table and its contents.
     pub(super) fn remove(&self, m: &mut Messages) {
         m.change(message::DELTABLE, 0, |m| m.text(nf::NFTA_TABLE_NAME, &self.table));
     }
 
-    /// Sets the timer of `turn`, which must not be in force.
+    /// Sets the timer `turn`, which must be inactive.
     pub(super) fn set_timer(&self, m: &mut Messages, turn: Turn, countdown: Countdown) {
-        // Without a list of elements: all of them.
+        // Without a list of elements, this deletes all of them.
         m.change(message::DELSETELEM, 0, |m| {
             m.text(nf::NFTA_SET_ELEM_LIST_TABLE, &self.table);
             m.text(nf::NFTA_SET_ELEM_LIST_SET, turn.set());
@@ -188,7 +188,8 @@ impl Place {
         });
     }
 
-    /// Puts the timer of `turn` in force, in place of another if one `was_in_force`. It holds no time: it may come late.
+    /// Activates the timer `turn`, replacing the active one if `was_in_force`. The message contains no time, so it is
+    /// safe for it to arrive late.
     pub(super) fn put_in_force(&self, m: &mut Messages, turn: Turn, was_in_force: bool) {
         if was_in_force {
             self.put_out_of_force(m);
@@ -200,32 +201,32 @@ impl Place {
         });
     }
 
-    /// Puts the timer that is in force out of force.
+    /// Deactivates the active timer.
     pub(super) fn put_out_of_force(&self, m: &mut Messages) {
         self.element(m, message::DELSETELEM, 0, LEASE, |_| {});
     }
 
-    /// From here on a timer is needed. Does nothing if it is so already.
+    /// Makes traffic require a running timer. Idempotent.
     pub(super) fn arm(&self, m: &mut Messages) {
         self.element(m, message::NEWSETELEM, CREATE, ARMED, |_| {});
     }
 
-    /// From here on none is needed.
+    /// Lets traffic pass without a timer.
     pub(super) fn disarm(&self, m: &mut Messages) {
         self.element(m, message::DELSETELEM, 0, ARMED, |_| {});
     }
 
-    /// Asks for the table itself.
+    /// Queries the table's attributes.
     pub(super) fn ask_table(&self, m: &mut Messages) {
         m.question(message::GETTABLE, |m| m.text(nf::NFTA_TABLE_NAME, &self.table));
     }
 
-    /// Asks whether it is armed.
+    /// Queries whether the filter is armed.
     pub(super) fn ask_armed(&self, m: &mut Messages) {
         m.question(message::GETSETELEM, |m| self.element_body(m, ARMED, |_| {}));
     }
 
-    /// Asks which timer is in force.
+    /// Queries which timer is active.
     pub(super) fn ask_in_force(&self, m: &mut Messages) {
         m.question(message::GETSETELEM, |m| self.element_body(m, LEASE, |_| {}));
     }
@@ -259,7 +260,7 @@ impl Place {
             if let Some(hook) = hook {
                 m.nest(nf::NFTA_CHAIN_HOOK, |m| {
                     m.number(nf::NFTA_HOOK_HOOKNUM, hook as u32);
-                    // NF_IP_PRI_FILTER. What other tables refuse is refused, whoever comes first.
+                    // `NF_IP_PRI_FILTER`. The order does not matter: a packet that any table rejects is rejected.
                     m.number(nf::NFTA_HOOK_PRIORITY, 0);
                 });
                 m.number(nf::NFTA_CHAIN_POLICY, libc::NF_ACCEPT as u32);
@@ -309,7 +310,7 @@ impl Place {
     }
 }
 
-/// What is in a comment.
+/// Extracts the text of a comment from user data.
 pub(super) fn comment_text(user_data: &[u8]) -> Option<&str> {
     match user_data {
         [nf::UDATA_COMMENT, length, rest @ ..] => {
@@ -319,7 +320,7 @@ pub(super) fn comment_text(user_data: &[u8]) -> Option<&str> {
     }
 }
 
-/// A comment as the `nft` program writes and shows it: kind, length, text with a zero.
+/// Appends a comment in the layout of the `nft` program: type, length and NUL-terminated text.
 fn comment(m: &mut Messages, kind: u16, text: &str) {
     m.bytes_with(kind, |bytes| write_comment(bytes, text));
 }

@@ -1,14 +1,14 @@
-//! The netlink socket: hands messages to the kernel, which carries them out before the call returns.
+//! The netlink socket. The kernel processes each message before the send call returns.
 
 use super::message::{self, Answer, Messages};
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
 use std::os::fd::{AsRawFd, OwnedFd};
 
-/// More than any answer to our messages. An answer that is cut off here is not a confirmation.
+/// Larger than any reply to these messages. A truncated reply does not count as an acknowledgment.
 const ROOM: usize = 16 * 1024;
 
-/// A socket of `NETLINK_NETFILTER`, in the network namespace of the thread that opened it.
+/// A `NETLINK_NETFILTER` socket in the network namespace of the thread that opened it.
 pub(super) struct Netlink {
     socket: OwnedFd,
     room: Box<[u8]>,
@@ -28,15 +28,15 @@ impl Netlink {
         })
     }
 
-    /// Sends the messages and returns when the kernel has confirmed each of them. `found` sees what it answers besides.
+    /// Sends the messages, and checks that the kernel has acknowledged each. `found` receives all other replies.
     ///
-    /// The kernel works on them within the sending call, so that its answers lie ready when that returns: there is
-    /// nothing to wait for, and no answer means no confirmation. That call itself waits while somebody else changes
-    /// rules in the same network namespace.
+    /// The kernel processes the messages within the send call, so the replies are queued when it returns, and a missing
+    /// reply means no acknowledgment. That call blocks while another process changes rules in the same network
+    /// namespace.
     ///
     /// # Errors
-    /// What the kernel answers, the first if there are several; then nothing of a batch was done. `EBADMSG` if it
-    /// answers less than it should.
+    /// Returns the kernel's first error, in which case none of a batch was applied. Returns `EBADMSG` if
+    /// acknowledgments are missing.
     pub(super) fn ask(&mut self, messages: &Messages, mut found: impl FnMut(&Answer)) -> Result<(), Errno> {
         let fd = self.socket.as_raw_fd();
         let sent = send(fd, messages.bytes(), MsgFlags::empty())?;
@@ -50,7 +50,7 @@ impl Netlink {
                 Err(error) => return Err(error),
             };
             for answer in message::answers(&self.room[..length]) {
-                // Answers to messages before these, which were left unread by an error.
+                // Skip replies to earlier messages, which an error left unread.
                 if answer.sequence != messages.sequence() {
                     continue;
                 }

@@ -1,4 +1,4 @@
-//! Whether there is a kernel lease on this node, by its configuration and by what the machine permits.
+//! Sets up the kernel lease according to the node's configuration and the machine's capabilities.
 
 use super::error::KernelLeaseError;
 use super::gate::{Clock, Gate};
@@ -8,36 +8,36 @@ use crate::FencePolicy;
 use agent_core::time::ClockReading;
 use agent_core::view::{FenceLayer, FenceLayerState};
 
-/// Why an agent that must have a kernel lease cannot start.
+/// The reason why an agent that requires a kernel lease cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelLeaseStartError {
     #[error("could not set up the kernel lease: {0}")]
     Gate(#[from] KernelLeaseError),
-    /// The operating system gave no thread.
+    /// The worker thread could not be created.
     #[error("could not start the kernel lease thread: {0}; raise the thread limit")]
     Thread(std::io::Error),
 }
 
-/// What this node has.
+/// The availability of the kernel lease on this node.
 #[derive(Clone, Default)]
 pub enum KernelLeasing {
-    /// Clients are let through by the kernel only while the lease lasts.
+    /// The kernel passes client traffic only while the lease lasts.
     On(KernelLease),
-    /// Not wanted.
+    /// The kernel lease is disabled in the configuration.
     #[default]
     Off,
-    /// Wanted if possible, and not possible. A frozen agent's server then goes on answering.
+    /// The policy is `automatic`, but the machine does not support it. The server of a frozen agent then keeps
+    /// replying.
     Missing(KernelLeaseError),
 }
 
 impl KernelLeasing {
-    /// Sets up what the policy asks for. Where that is nothing, what an earlier process has left in the kernel is removed.
-    ///
-    /// `read` reads the clocks of the lease.
+    /// Sets up the kernel lease as `policy` specifies. If it is off, removes any table that an earlier process has
+    /// left. `read` reads the lease clocks.
     ///
     /// # Errors
-    /// With [`FencePolicy::Required`], whatever stands in its way. With [`FencePolicy::Automatic`] only that
-    /// another process holds this node's table, or that there is no thread to be had.
+    /// With [`FencePolicy::Required`], every failure is an error. With [`FencePolicy::Automatic`], a lack of permission
+    /// or kernel support is not.
     pub fn start(
         policy: FencePolicy,
         place: Place,
@@ -66,7 +66,7 @@ impl KernelLeasing {
         }
     }
 
-    /// The handle, where there is a kernel lease.
+    /// Returns the handle, if the kernel lease is on.
     #[must_use]
     pub fn handle(&self) -> Option<&KernelLease> {
         match self {
@@ -77,7 +77,7 @@ impl KernelLeasing {
 }
 
 impl KernelLeasing {
-    /// As `pgctl status` shows it.
+    /// Returns the state for `pgctl status`.
     #[must_use]
     pub fn report(&self) -> FenceLayer {
         let (state, detail) = match self {
@@ -100,11 +100,11 @@ impl KernelLeasing {
     }
 }
 
-/// Says whether a kernel lease can be had here, by making one beside that of `place`, with its timer, and removing it. It
-/// is never armed, so no packet is touched.
+/// Tests whether a kernel lease works here, by creating a separate table with a timer and removing it. The table is
+/// never armed, so no packet is affected.
 ///
 /// # Errors
-/// [`KernelLeaseError::NotPermitted`] or [`KernelLeaseError::Unsupported`].
+/// Returns [`KernelLeaseError::NotPermitted`] or [`KernelLeaseError::Unsupported`].
 pub fn probe(place: &Place, clock: Clock) -> Result<(), KernelLeaseError> {
     let mut gate = Gate::attach(place.beside(), clock)?;
     let tried = gate.try_timer();
@@ -118,7 +118,7 @@ fn remove_leftover(place: Place, clock: Clock) -> Result<(), KernelLeaseError> {
             tracing::info!("removing the nftables table of the disabled kernel lease");
             gate.remove()
         }
-        // Where no rules can be made, none were left.
+        // If rules cannot be created here, none can have been left.
         Ok(None) | Err(KernelLeaseError::NotPermitted | KernelLeaseError::Unsupported(_)) => Ok(()),
         Err(error) => Err(error),
     }

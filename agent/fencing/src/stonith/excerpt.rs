@@ -1,12 +1,11 @@
-//! What is kept of a device's output.
+//! Shortens and redacts a device's output for logs and events.
 
-/// The most that is kept, characters.
 const KEPT: usize = 500;
 
-/// The end of `output`, on one line, with every one of `secrets` blotted out.
+/// Returns the end of `output` on one line, with all `secrets` masked.
 pub(super) fn excerpt<'a>(output: &[u8], secrets: impl IntoIterator<Item = &'a str>) -> String {
     let mut text = on_one_line(&String::from_utf8_lossy(output));
-    // Behind that: blanks and control characters in the middle of a secret do not hide it.
+    // Mask after normalizing, so that whitespace or control characters within a secret cannot prevent a match.
     for secret in secrets {
         let secret = on_one_line(secret);
         if !secret.is_empty() {
@@ -25,7 +24,7 @@ fn on_one_line(text: &str) -> String {
     shown.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// The excerpt as the end of an error message.
+/// Formats the excerpt as the end of an error message.
 pub(super) fn quoted(output: &str) -> String {
     if output.is_empty() {
         String::new()

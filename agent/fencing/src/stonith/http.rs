@@ -1,4 +1,4 @@
-//! Devices that are driven by HTTP/1.1: one call that orders, one that asks.
+//! Fence devices that are controlled over HTTP/1.1, with one call to power off and one to query the status.
 
 use super::{Answer, DeviceError, Power, excerpt};
 use crate::{HttpCall, is_secret, load_ca_file};
@@ -9,7 +9,6 @@ use reqwest::{Client, Method, redirect};
 use std::path::Path;
 use std::time::Duration;
 
-/// The longest answer that is read.
 const READ_AT_MOST: usize = 64 << 10;
 
 pub(super) async fn order(call: &HttpCall, deadline: Duration) -> Result<Answer, DeviceError> {
@@ -34,7 +33,7 @@ pub(super) async fn order(call: &HttpCall, deadline: Duration) -> Result<Answer,
 pub(super) async fn ask(call: &HttpCall, deadline: Duration) -> Result<(Power, Answer), DeviceError> {
     let (status, body) = within(call, "GET", &call.status_url, "status", deadline).await?;
     let output = told(call, status, &body);
-    // A server that fails knows nothing of the machine, unless the operator says that this very status means "off".
+    // An error status is no information about the machine, unless it is configured to mean "off".
     if status != call.status_expect && status >= 400 {
         return Err(DeviceError::Failed {
             device: redact::text(&call.status_url),

@@ -1,7 +1,7 @@
-//! Turning another node's machine off (STONITH), through the devices of this node's configuration.
+//! Powers off another node's machine (STONITH) through the configured fence devices.
 //!
-//! *Invariant:* a proof is given only after the device itself has said that the machine is off, in answer to a question
-//! that was asked after the order.
+//! Invariant: a proof is issued only if the device reports that the machine is off, in reply to a status query sent
+//! after the power-off request.
 
 mod excerpt;
 mod http;
@@ -14,44 +14,44 @@ mod tests;
 use crate::{FenceDevice, FenceMethod};
 use std::time::{Duration, Instant};
 
-/// The pause between two questions whether the machine is off yet.
+/// The delay between status queries while waiting for the machine to be off.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 
-/// What a device says of a machine.
+/// A machine's power state, as reported by a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Power {
     On,
     Off,
 }
 
-/// What one use of a device came to.
+/// The result of one request to a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    /// `None` where the order itself was asked for, and not the state.
+    /// `None` for a power-off request, which reports no state.
     pub power: Option<Power>,
     /// The program's exit code; `None` for HTTP.
     pub exit_code: Option<i32>,
-    /// The end of what it said, without secrets.
+    /// The end of the device's output, without secrets.
     pub output: String,
 }
 
-/// Why a device was of no use.
+/// The reason why a device operation failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeviceError {
-    /// No device of this node's configuration turns that node off.
+    /// No device is configured for that node.
     #[error("no fence device is configured for node \"{0}\"; add one to fencing.devices on every node")]
     NoDevice(String),
     /// The program could not be started.
     #[error("could not start fence program \"{program}\": {detail}")]
     NotStarted { program: String, detail: String },
-    /// It did not end, or the machine was not off, within the deadline.
+    /// The operation did not finish within the deadline.
     #[error("{device}: action \"{doing}\" timed out after {} s", deadline.as_secs_f32())]
     TooLate {
         device: String,
         doing: &'static str,
         deadline: Duration,
     },
-    /// It ended badly.
+    /// The device reported a failure.
     #[error("{device}: action \"{doing}\" failed with {how}{}", excerpt::quoted(output))]
     Failed {
         device: String,
@@ -59,7 +59,7 @@ pub enum DeviceError {
         how: String,
         output: String,
     },
-    /// The order was taken, and the machine stays on.
+    /// The device accepted the power-off request, but the machine stays on.
     #[error("{device}: the power-off request was accepted, but {} s later the device reports that the machine \
          is on", after.as_secs_f32())]
     StaysOn { device: String, after: Duration },
@@ -68,29 +68,29 @@ pub enum DeviceError {
 /// The proof that a machine is off.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Off {
-    /// What was used, without secrets.
+    /// The device that was used, without secrets.
     pub device: String,
     pub exit_code: Option<i32>,
     pub output: String,
 }
 
-/// The devices of this node's configuration.
+/// The fence devices in this node's configuration.
 #[derive(Debug, Default)]
 pub struct Stonith {
     devices: Vec<FenceDevice>,
 }
 
 impl Stonith {
-    /// With these devices, in this order.
+    /// Uses these devices, in this order.
     #[must_use]
     pub fn new(devices: Vec<FenceDevice>) -> Stonith {
         Stonith { devices }
     }
 
-    /// Asks the first device of `node` that answers whether the machine is on. Changes nothing.
+    /// Queries the power state of `node` from its first device that responds. Changes nothing.
     ///
     /// # Errors
-    /// There is no device, or none gave an answer; the error is the last one's.
+    /// Fails if there is no device, or with the last device's error if none responds.
     pub async fn status(&self, node: &str, deadline: Duration) -> Result<(Power, Off), DeviceError> {
         let mut last = DeviceError::NoDevice(node.to_owned());
         for device in self.of(node) {
@@ -102,10 +102,10 @@ impl Stonith {
         Err(last)
     }
 
-    /// Turns the machine of `node` off, and comes back with the device's word that it is. To do so again does no harm.
+    /// Powers off the machine of `node`, and returns the device's confirmation. Idempotent.
     ///
     /// # Errors
-    /// There is no device, or with none of them the machine was proven to be off within `deadline` each.
+    /// Fails if there is no device, or if none confirms within `deadline`, which applies to each device separately.
     pub async fn turn_off(&self, node: &str, deadline: Duration) -> Result<Off, DeviceError> {
         let mut last = DeviceError::NoDevice(node.to_owned());
         for device in self.of(node) {
@@ -158,7 +158,7 @@ impl FenceDevice {
         }
     }
 
-    /// The device as people are told of it.
+    /// Returns the device's name for messages, without secrets.
     fn shown(&self) -> String {
         match &self.method {
             FenceMethod::Agent { program, .. } | FenceMethod::Command { program, .. } => {

@@ -1,4 +1,4 @@
-//! HTTP devices whose answers are rubbish: none of it may be taken for a machine that is off.
+//! Fuzzes the responses of an HTTP device. Garbage must never be taken to mean that the machine is off.
 
 use super::http;
 use super::{DeviceError, Power};
@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// What says that it is off.
+/// The body text that means that the machine is off.
 const OFF: &str = "power=off";
 
 const ANSWERS: &[&str] = &[
@@ -75,7 +75,8 @@ fn rubbish_is_never_taken_for_a_machine_that_is_off() {
             http::ask(&call, DEADLINE).await
         });
         match asked {
-            // A fault may have made a yes of a no; out of nothing there is none.
+            // Corruption can turn a response into a valid "off", but only if the required status and text are really in
+            // it.
             Ok((Power::Off, _)) => assert!(shown.contains(" 200") && shown.contains("off"), "{shown}"),
             Ok((Power::On, _)) => on += 1,
             Err(DeviceError::TooLate { .. }) => panic!("the device had closed: {shown}"),

@@ -1,7 +1,8 @@
-//! Devices that are programs: fence agents of the ClusterLabs protocol, and commands of the operator's own.
+//! Fence devices that are programs: fence agents of the ClusterLabs protocol, and custom commands.
 //!
-//! A fence agent reads `name=value` lines from its standard input, `action=off` or `action=status` among them. Both kinds
-//! end with 0 if what was asked for was done; asked for the state, with 0 if the machine is on and with 2 if it is off.
+//! A fence agent reads `name=value` lines from its standard input, including `action=off` or `action=status`. Both
+//! kinds exit with 0 after a successful power-off. For a status query, they exit with 0 if the machine is on and with 2
+//! if it is off.
 
 use super::{Answer, DeviceError, Power, excerpt};
 use crate::{FenceDevice, FenceMethod, is_secret};
@@ -12,7 +13,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
-/// How much of a program's output is read; the rest is thrown away.
+/// The amount of a program's output that is kept. The rest is discarded.
 const READ_AT_MOST: usize = 64 << 10;
 
 pub(super) async fn order(device: &FenceDevice, deadline: Duration) -> Result<Answer, DeviceError> {
@@ -77,7 +78,7 @@ async fn run(
         .env("PGCTL_FENCE_NODE", &device.node)
         .env("PGCTL_FENCE_ACTION", action)
         .current_dir("/")
-        // Of its own group, so that what it has started ends with it.
+        // Use a separate process group, so that its children can be killed with it.
         .process_group(0)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -136,7 +137,7 @@ async fn read(from: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
     kept
 }
 
-/// Ends a program that has not come to an end, with all that it has started.
+/// Kills a program that has timed out, together with its children.
 fn end_group(group: Option<i32>) {
     let Some(group) = group else { return };
     let group = nix::unistd::Pid::from_raw(group);

@@ -1,4 +1,5 @@
-//! Devices that behave and devices that do not: fence agents are shell scripts, the HTTP device is a listener.
+//! Tests STONITH against working and faulty devices. The fence agents are shell scripts, and the HTTP devices are local
+//! listeners.
 
 use super::{DeviceError, Power, Stonith};
 use crate::{FenceDevice, FenceMethod, HttpCall};
@@ -9,9 +10,9 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-/// Far longer than anything here takes.
+/// A timeout that no test should reach.
 const AMPLE: Duration = Duration::from_secs(60);
-/// For what must not come to an end by itself.
+/// A timeout for operations that never finish.
 const SHORT: Duration = Duration::from_millis(1_500);
 
 fn script(dir: &Path, body: &str) -> PathBuf {
@@ -21,7 +22,8 @@ fn script(dir: &Path, body: &str) -> PathBuf {
     path
 }
 
-/// What a well-behaved agent does: remembers what it read, and the machine is off once it was told so.
+/// Returns the script of a working fence agent. It records its input, and reports the machine as off after a power-off
+/// request.
 fn well_behaved(dir: &Path) -> String {
     let dir = dir.display();
     format!(
@@ -153,13 +155,13 @@ async fn an_agent_that_hangs_is_ended_with_all_that_it_started() {
         .parse()
         .expect("a number");
     let begun = std::time::Instant::now();
-    // Its parent is gone, so whoever reaps orphans here has to come round first.
+    // The child is an orphan, and may stay a zombie until it is reaped.
     let gone = || {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         stat.is_empty() || stat.contains(") Z ")
     };
     while !gone() {
-        assert!(begun.elapsed() < AMPLE, "what the agent started lives on");
+        assert!(begun.elapsed() < AMPLE, "the fence agent's child is still running");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -206,7 +208,7 @@ async fn a_command_is_told_the_node_and_the_action_in_its_environment() {
     );
 }
 
-/// Answers each request with the next of `answers`, the last one again and again; gives its address.
+/// Starts a device that sends `answers` in order, and then repeats the last. Returns its URL.
 async fn http_device(answers: Vec<&'static str>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
@@ -264,12 +266,12 @@ async fn an_http_device_that_fails_is_not_believed() {
     let refused = http_device(vec![BROKEN]).await;
     assert!(
         call(&refused).turn_off("n1", AMPLE).await.is_err(),
-        "the order was refused"
+        "the power-off request was rejected"
     );
     let blind = http_device(vec![TAKEN, BROKEN]).await;
     assert!(
         call(&blind).turn_off("n1", AMPLE).await.is_err(),
-        "it knows nothing"
+        "the status query failed"
     );
     let garbage = http_device(vec!["power=off"]).await;
     assert!(
@@ -278,7 +280,7 @@ async fn an_http_device_that_fails_is_not_believed() {
     );
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let silent = format!("http://{}", silent.local_addr().expect("an address"));
-    assert!(call(&silent).status("n1", SHORT).await.is_err(), "nobody answers");
+    assert!(call(&silent).status("n1", SHORT).await.is_err(), "the device does not respond");
 }
 
 #[tokio::test]

@@ -7,19 +7,19 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
-/// The requests of `linux/watchdog.h` that are used here; each carries one int.
+/// The ioctl requests from `linux/watchdog.h` that are used here. Each takes one int.
 const KEEPALIVE: libc::Ioctl = libc::_IOR::<libc::c_int>(b'W' as u32, 5);
 const SETTIMEOUT: libc::Ioctl = libc::_IOWR::<libc::c_int>(b'W' as u32, 6);
 const GETTIMEOUT: libc::Ioctl = libc::_IOR::<libc::c_int>(b'W' as u32, 7);
 
-/// `/dev/watchdog` or one like it. Dropping it while it is armed leaves it armed.
+/// A device such as `/dev/watchdog`. Dropping it while it is armed leaves it armed.
 pub struct KernelWatchdog {
     path: PathBuf,
     open: Option<File>,
 }
 
 impl KernelWatchdog {
-    /// The device at `path`, which is not opened yet: that would arm it.
+    /// Refers to the device at `path` without opening it, which would arm it.
     #[must_use]
     pub fn at(path: &Path) -> KernelWatchdog {
         KernelWatchdog {
@@ -53,7 +53,7 @@ impl Device for KernelWatchdog {
         let file = OpenOptions::new().write(true).open(&self.path)?;
         let file = self.open.insert(file);
         let seconds = libc::c_int::try_from(timeout_s).unwrap_or(libc::c_int::MAX);
-        // A device whose timeout cannot be changed may still say which one it has.
+        // A device with a fixed timeout may still report it.
         let asked = match call(file, SETTIMEOUT, seconds) {
             Err(error) if error.raw_os_error() != Some(libc::EOPNOTSUPP) => Err(error),
             Err(_) | Ok(_) => call(file, GETTIMEOUT, 0),
@@ -64,7 +64,7 @@ impl Device for KernelWatchdog {
                 Ok(u64::try_from(in_force).unwrap_or(u64::MAX))
             }
             Err(error) => {
-                // It is armed by now, with a timeout that nobody has checked.
+                // Opening has armed the device with an unchecked timeout, so disarm it.
                 self.close()?;
                 Err(error)
             }
@@ -88,12 +88,12 @@ impl Device for KernelWatchdog {
     }
 }
 
-/// One request with a number, which the driver may change.
+/// Makes an ioctl request with one int, and returns the value that the driver leaves in it.
 #[allow(unsafe_code)]
 fn call(file: &File, request: libc::Ioctl, number: libc::c_int) -> io::Result<libc::c_int> {
     let mut number = number;
-    // SAFETY: the descriptor is open for as long as `file` is borrowed, and the three requests that this is called with
-    // read or write one int, which outlives the call.
+    // SAFETY: The descriptor is open while `file` is borrowed. The three requests used here read or write one int,
+    // which outlives the call.
     let outcome = unsafe { libc::ioctl(file.as_raw_fd(), request, &mut number) };
     if outcome < 0 {
         return Err(io::Error::last_os_error());

@@ -1,4 +1,4 @@
-//! What the thread does at each look: the decision is the core's, the device's moods are dealt with here.
+//! The watchdog thread's logic. The core makes each decision; this module executes it and handles device failures.
 
 use super::{Device, LeaseSight};
 use agent_core::ids::Epoch;
@@ -8,33 +8,33 @@ use agent_core::view::{WatchdogReport, WatchdogState};
 use agent_core::watchdog::{Order, Sight, decide};
 use std::time::Duration;
 
-/// How long after a failure the device is tried again.
+/// The delay before a failed device is tried again.
 const TRY_AGAIN: Duration = Duration::from_secs(2);
 
 pub(super) struct Keeper {
     device: Box<dyn Device>,
-    /// The timeout that is asked for, and in force once it is armed (`W`), seconds.
+    /// The timeout `W` in seconds: the requested one, or the effective one once the device is armed.
     timeout_s: u64,
     required: bool,
     armed: Option<Epoch>,
     terms: Option<Terms>,
-    /// Why the device was of no use the last time, and until when it is left alone.
+    /// The last device error, and the time before which the device is not retried.
     failure: Option<(String, ClockReading)>,
 }
 
-/// For how long after a renewal the device may be petted.
+/// How long after a renewal keepalives may be sent, for the current timing parameters.
 #[derive(Clone, Copy)]
 struct Terms {
     timing: Timing,
     patience: Option<Duration>,
-    /// New terms count for renewals that were sent after they were seen; until one of those is confirmed, the
-    /// voters may be bound by the old ones alone.
+    /// The time of the last timing change, and the limit before it. New parameters apply only to renewals sent
+    /// afterward. Until one of those is confirmed, the voters may be bound only by the old ones.
     before: Option<(ClockReading, Option<Duration>)>,
 }
 
 impl Keeper {
     pub(super) fn new(device: Box<dyn Device>, timeout_s: u64, required: bool) -> Keeper {
-        // It may come later: each attempt to arm it tries again.
+        // The device may appear later, so each attempt to arm it tries again.
         let missing = device.look().err();
         let failure = missing.map(|error| (unusable(&device.name(), &error), ClockReading::default()));
         Keeper {
@@ -68,7 +68,7 @@ impl Keeper {
         }
     }
 
-    /// The agent is stopped on purpose.
+    /// Disarms the device for a clean stop of the agent.
     pub(super) fn stop(&mut self) {
         if self.armed.is_some() {
             self.close("agent is stopping");

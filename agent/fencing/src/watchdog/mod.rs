@@ -1,10 +1,11 @@
-//! The machine's watchdog: it resets the machine, and every server on it, when this agent has not petted it in time.
+//! The machine's watchdog, which resets the machine if this agent stops sending keepalives.
 //!
-//! A thread of its own looks at the lease and does what [`agent_core::watchdog`] decides. It needs no runtime and no disk.
+//! A dedicated thread observes the lease and executes the decisions of [`agent_core::watchdog`]. It uses no async
+//! runtime and no disk.
 //!
-//! *Invariant:* an armed device is closed with the magic character only after the server has ended for certain, at a
-//! clean stop of the agent, or when the terms of the lease leave no room for it. Whatever else happens to the agent, the
-//! device is left to expire.
+//! Invariant: an armed device is disarmed (magic close) only after the server has certainly stopped, at a clean stop of
+//! the agent, or when the lease timing cannot accommodate it. Whatever else happens to the agent, the device is left to
+//! expire.
 
 mod device;
 mod keeper;
@@ -22,53 +23,50 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// How often the thread looks. Shorter than any timeout by far, so that one look more or less does not matter.
+/// How often the thread checks the lease. It is far shorter than any timeout, so one missed check does not matter.
 const LOOK: Duration = Duration::from_millis(50);
 /// How long a stop waits for the thread.
 const STOP: Duration = Duration::from_secs(2);
 
-/// A watchdog device. The kernel's contract: it is armed by being opened, it resets the machine when it has not been
-/// petted for as long as its timeout, and to close it in any other way than by [`Device::close`] leaves it armed.
+/// A watchdog device, with the kernel's semantics: opening arms it, and it resets the machine after a timeout without a
+/// keepalive. Closing it other than by [`Device::close`] leaves it armed.
 pub trait Device: Send {
-    /// Whether it is there, without opening it.
-    ///
-    /// # Errors
-    /// Why it cannot be used.
+    /// Checks that the device is usable, without opening it.
     fn look(&self) -> io::Result<()>;
-    /// Opens it and asks for a timeout, seconds; gives the one that is in force.
+    /// Opens the device and requests a timeout in seconds. Returns the timeout in effect.
     ///
     /// # Errors
-    /// It is not there, is in use, or does not take that timeout.
+    /// Fails if the device is missing, in use, or rejects that timeout.
     fn arm(&mut self, timeout_s: u64) -> io::Result<u64>;
-    /// Starts the timeout anew.
+    /// Restarts the timeout.
     ///
     /// # Errors
-    /// It is not open, or the driver failed.
+    /// Fails if the device is not open or the driver fails.
     fn pet(&mut self) -> io::Result<()>;
-    /// Disarms it.
+    /// Disarms the device.
     ///
     /// # Errors
-    /// It could not be told; it is still armed.
+    /// After an error, the device is still armed.
     fn close(&mut self) -> io::Result<()>;
-    /// The device as people are told of it.
+    /// Returns the device's name for messages.
     fn name(&self) -> String;
 }
 
-/// What the thread sees of the lease at one look.
+/// The state of the lease at one check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseSight {
     pub now: ClockReading,
-    /// The epoch that this node holds or held last.
+    /// The epoch that this node holds or last held.
     pub epoch: Epoch,
-    /// When the newest renewal that a majority acknowledged was about to be sent; `None` where no lease is valid.
+    /// The send time of the newest renewal that a majority acknowledged. `None` if no lease is valid.
     pub renewed: Option<ClockReading>,
-    /// The newest epoch whose server has ended for certain.
+    /// The newest epoch whose server has certainly stopped.
     pub ended: Epoch,
-    /// The terms by which the next renewal is sent.
+    /// The timing parameters of the next renewal.
     pub timing: Timing,
 }
 
-/// The thread, as the rest of the agent sees it.
+/// The agent's handle to the watchdog thread.
 #[derive(Clone)]
 pub struct Watchdog {
     shared: Arc<Shared>,
@@ -92,10 +90,7 @@ impl Shared {
 }
 
 impl Watchdog {
-    /// Starts the thread. `look` tells what can be seen of the lease.
-    ///
-    /// # Errors
-    /// If the operating system gives no thread.
+    /// Starts the thread. `look` returns the current state of the lease.
     pub fn start(
         device: Box<dyn Device>,
         timeout_s: u64,
@@ -137,14 +132,13 @@ impl Watchdog {
         Ok(watchdog)
     }
 
-    /// How it is.
+    /// Returns the watchdog's current state.
     #[must_use]
     pub fn report(&self) -> WatchdogReport {
         self.shared.lock().report.clone()
     }
 
-    /// Disarms it, because the agent is stopped on purpose, and ends the thread. Returns when that is done, or after two
-    /// seconds.
+    /// Disarms the watchdog for a clean stop of the agent, and stops the thread. Waits for at most two seconds.
     pub fn stop(&self) {
         let mut desk = self.shared.lock();
         desk.stop = true;

@@ -1,4 +1,5 @@
-//! The keeper over a device that only pretends: its clock is the test's, and instead of a reset it notes one.
+//! Tests the watchdog logic against a fake device, which uses the test's clock and records a reset instead of
+//! performing it.
 
 use super::keeper::Keeper;
 use super::{Device, KernelWatchdog, LeaseSight, Watchdog};
@@ -11,17 +12,17 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// What the pretended kernel knows.
+/// The state of the fake device.
 #[derive(Debug, Default)]
 struct Kernel {
     now_ms: u64,
-    /// The timeout in force while it is armed, and when it was last petted.
+    /// While armed, the timeout in seconds and the time of the last keepalive.
     armed: Option<(u64, u64)>,
-    /// When it reset the machine.
+    /// When the device reset the machine.
     reset_at: Option<u64>,
     pets: u64,
     closed_with_magic: u64,
-    /// The shortest timeout that it takes; others are raised to it.
+    /// The device raises shorter timeouts to this one.
     shortest_s: u64,
     broken: bool,
 }
@@ -92,7 +93,7 @@ fn at(ms: u64) -> ClockReading {
     }
 }
 
-/// A keeper, its device, and a lease that the test renews or does not.
+/// A worker, its device, and a lease that the test controls.
 struct Rig {
     fake: Fake,
     keeper: Keeper,
@@ -114,7 +115,7 @@ impl Rig {
         }
     }
 
-    /// A holder whose renewals are confirmed for ten seconds; the last one was sent at the given time.
+    /// Returns a lease holder that has renewed for ten seconds, and the send time of its last renewal.
     fn renewed_for_a_while() -> (Rig, u64) {
         let mut rig = Rig::new(&Fake::default());
         let last = rig.renew_for(10_000);
@@ -130,7 +131,7 @@ impl Rig {
         self.keeper.step(&self.lease);
     }
 
-    /// Renewals each 500 ms, confirmed 20 ms later; gives when the last one was sent.
+    /// Renews every 500 ms, with each confirmation 20 ms later. Returns the send time of the last renewal.
     fn renew_for(&mut self, ms: u64) -> u64 {
         let end = self.now() + ms;
         let mut sent = 0;
@@ -147,7 +148,7 @@ impl Rig {
         sent
     }
 
-    /// Nothing is renewed any more; the lease is over on time.
+    /// Advances time without renewals, so that the lease expires.
     fn pass(&mut self, ms: u64) {
         for _ in 0..ms / 10 {
             let lease_over = self
@@ -295,7 +296,7 @@ fn a_device_that_fails_is_told_and_tried_again() {
     assert_eq!(
         rig.keeper.report().state,
         WatchdogState::Absent,
-        "told before it is needed"
+        "reported before the first renewal"
     );
     rig.renew_for(1_000);
     let report = rig.keeper.report();
@@ -334,8 +335,8 @@ fn what_is_no_device_is_refused_before_it_is_opened() {
     );
 }
 
-/// Arms the machine's own watchdog for a moment, and closes it. Where there is none, or where a mistake would reset the
-/// machine unasked, it says so and passes.
+/// Arms the machine's real watchdog briefly, and disarms it. It is skipped unless enabled explicitly, because a bug
+/// would reset the machine.
 #[test]
 fn real_device_is_armed_petted_and_closed() {
     let path = Path::new("/dev/watchdog");

@@ -1,9 +1,9 @@
-//! What libpq makes sure of before it looks for a host: values that are one of a few, and those that do not go together.
+//! The checks that libpq makes before connecting: enumerated values, numbers and incompatible combinations.
 
 use crate::conninfo::defaults::InForce;
 use crate::conninfo::error::ConninfoError;
 
-/// The options that take one of a few words.
+/// The options with a fixed set of values.
 const CHOICES: [(&str, &[&str]); 7] = [
     ("channel_binding", &["disable", "prefer", "require"]),
     (
@@ -34,7 +34,6 @@ const CHOICES: [(&str, &[&str]); 7] = [
     ("load_balance_hosts", &["disable", "random"]),
 ];
 
-/// The options that are a number.
 const NUMBERS: [&str; 6] = [
     "connect_timeout",
     "keepalives",
@@ -44,23 +43,23 @@ const NUMBERS: [&str; 6] = [
     "tcp_user_timeout",
 ];
 
-/// From the oldest on.
+/// Oldest first.
 const TLS_VERSIONS: [&str; 4] = ["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"];
 const PROTOCOL_VERSIONS: [&str; 3] = ["3.0", "3.2", "latest"];
 
 const LOGINS: [&str; 7] = ["password", "md5", "gss", "sspi", "scram-sha-256", "oauth", "none"];
 
-/// The value of an option that is in force, unless it is empty, which says nothing.
+/// Returns the effective value of an option. An empty value counts as unset.
 #[must_use]
 pub fn value<'a>(options: &'a [InForce], name: &str) -> Option<&'a str> {
     let option = options.iter().find(|option| option.keyword.name == name)?;
     Some(option.value.as_str()).filter(|value| !value.is_empty())
 }
 
-/// Whether libpq would look for a host with these options.
+/// Validates the options as libpq does before connecting.
 ///
 /// # Errors
-/// It would refuse them.
+/// libpq would reject the options.
 pub fn check(options: &[InForce]) -> Result<(), ConninfoError> {
     if let Some(methods) = value(options, "require_auth") {
         check_logins(methods)?;
@@ -101,7 +100,7 @@ pub fn check(options: &[InForce]) -> Result<(), ConninfoError> {
     Ok(())
 }
 
-/// Whether the oldest version that will do is newer than the newest.
+/// Returns whether the minimum version is higher than the maximum.
 fn is_turned_round(
     options: &[InForce],
     (oldest, newest): (&'static str, &'static str),
@@ -122,7 +121,7 @@ fn is_turned_round(
     })
 }
 
-/// A list of ways to log in, or of those that will not do, each with an exclamation mark.
+/// Validates a list of authentication methods. Either all of them or none must be negated with `!`.
 fn check_logins(methods: &str) -> Result<(), ConninfoError> {
     let mut seen = Vec::new();
     for method in methods.split(',') {

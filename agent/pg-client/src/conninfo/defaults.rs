@@ -1,4 +1,5 @@
-//! What holds beside a connection string: its service, the environment, what is built in, in this order.
+//! Fills in the options that a connection string omits: from its service, then the environment, then the built-in
+//! defaults.
 
 use crate::conninfo::error::ConninfoError;
 use crate::conninfo::keywords::{KEYWORDS, Keyword};
@@ -19,7 +20,7 @@ pub enum Origin {
     User,
 }
 
-/// An option that is in force.
+/// An option's effective value and its source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InForce {
     pub keyword: &'static Keyword,
@@ -27,7 +28,7 @@ pub struct InForce {
     pub origin: Origin,
 }
 
-/// What libpq looks at besides the string.
+/// The process environment from which libpq takes defaults.
 #[derive(Debug, Clone, Default)]
 pub struct Environment {
     variables: BTreeMap<String, String>,
@@ -35,15 +36,15 @@ pub struct Environment {
     home: Option<PathBuf>,
 }
 
-/// Where Debian's libpq looks for what holds for all users.
+/// The directory of the system-wide service file in Debian's libpq.
 const SYSTEM_FOLDER: &str = "/etc/postgresql-common";
 
 impl Environment {
-    /// This process's own.
+    /// Captures the environment of this process.
     #[must_use]
     pub fn of_this_process() -> Environment {
         let variables = std::env::vars_os().filter_map(|(name, value)| {
-            // Others are none of libpq's.
+            // Variables that are not UTF-8 are ignored.
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
         let own = nix::unistd::User::from_uid(nix::unistd::geteuid()).ok().flatten();
@@ -54,7 +55,7 @@ impl Environment {
         }
     }
 
-    /// Only the name of this process's user: no variables and no home directory.
+    /// Returns an environment with only this process's user name: no variables and no home directory.
     #[must_use]
     pub fn isolated() -> Environment {
         Environment {
@@ -63,7 +64,7 @@ impl Environment {
         }
     }
 
-    /// One that is made up.
+    /// Creates an environment from explicit values.
     pub fn of(variables: impl IntoIterator<Item = (String, String)>, user: &str, home: &Path) -> Environment {
         Environment {
             variables: variables.into_iter().collect(),
@@ -88,10 +89,10 @@ impl Environment {
     }
 }
 
-/// Every option that is in force for a connection, in the order of the manual's table.
+/// Returns every effective option of a connection, in libpq's order.
 ///
 /// # Errors
-/// The service that it names cannot be used.
+/// The named service is missing or invalid.
 pub fn in_force(given: &Options, environment: &Environment) -> Result<Vec<InForce>, ConninfoError> {
     let mut options = given.clone();
     let service = given.get("service").or_else(|| environment.variable("PGSERVICE"));
@@ -118,7 +119,7 @@ pub fn in_force(given: &Options, environment: &Environment) -> Result<Vec<InForc
             })
         })
         .collect();
-    // The machine's own authorities have signed for many: they say nothing unless the name is checked as well.
+    // The system CAs sign certificates for anyone's hosts, so they prove nothing unless the host name is verified too.
     let by_system = found
         .iter()
         .any(|option| option.keyword.name == "sslrootcert" && option.value == "system");
@@ -134,7 +135,7 @@ fn otherwise(keyword: &'static Keyword, environment: &Environment) -> Option<(St
         |name: &'static str| Some((environment.variable(name)?.to_owned(), Origin::Variable(name)));
     let variable = keyword.variable.and_then(of_variable);
     let older = || {
-        // The name that PGSSLMODE had before 9.3.
+        // The obsolete predecessor of `PGSSLMODE`.
         let required = environment.variable("PGREQUIRESSL")?.starts_with('1');
         (keyword.name == "sslmode" && required)
             .then(|| ("require".to_owned(), Origin::Variable("PGREQUIRESSL")))
@@ -162,7 +163,7 @@ mod tests {
 
     #[test]
     fn the_string_counts_before_its_service_and_that_before_the_environment() {
-        let home = tempfile::tempdir().expect("a folder");
+        let home = tempfile::tempdir().expect("a temporary directory");
         let file = home.path().join(".pg_service.conf");
         let text = "# mine\n[other]\nhost=x\n[app]\nhost=db1\n port=6000\nuser=app\n\n[more]\nhost=y\n";
         std::fs::write(&file, text).expect("writable");
@@ -176,7 +177,7 @@ mod tests {
             home.path(),
         );
         let given = Options::parse("user=bob").expect("valid");
-        let found = in_force(&given, &environment).expect("in force");
+        let found = in_force(&given, &environment).expect("valid options");
         let service = Origin::Service(file);
         assert_eq!(of(&found, "user"), Some(("bob", &Origin::String)));
         assert_eq!(of(&found, "host"), Some(("db1", &service)));
@@ -205,7 +206,7 @@ mod tests {
     fn the_machines_authorities_ask_for_the_name_as_well() {
         let nowhere = environment(&[], Path::new("/nowhere"));
         let mode = |text: &str| {
-            let found = in_force(&Options::parse(text).expect("valid"), &nowhere).expect("in force");
+            let found = in_force(&Options::parse(text).expect("valid"), &nowhere).expect("valid options");
             of(&found, "sslmode").map(|(value, _)| value.to_owned())
         };
         assert_eq!(mode("sslrootcert=system").as_deref(), Some("verify-full"));
@@ -218,7 +219,7 @@ mod tests {
 
     #[test]
     fn a_service_file_with_a_mistake_is_refused_with_its_line() {
-        let home = tempfile::tempdir().expect("a folder");
+        let home = tempfile::tempdir().expect("a temporary directory");
         let file = home.path().join("services");
         let environment = environment(&[("PGSERVICEFILE", file.to_str().expect("text"))], home.path());
         let given = Options::parse("service=app").expect("valid");

@@ -1,4 +1,6 @@
-/// Why a connection string is refused, in libpq's words, so that they are found.
+//! Errors in connection strings.
+
+/// The reason why a connection string is rejected. The messages match libpq's, so that users can search for them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConninfoError {
     #[error("missing \"=\" after \"{0}\" in connection info string")]
@@ -25,7 +27,7 @@ pub enum ConninfoError {
     EmptyAddress(String),
     #[error("unexpected character \"{found}\" at position {at} in URI (expected \":\" or \"/\"): \"{uri}\"")]
     AfterBracket { found: char, at: usize, uri: String },
-    /// libpq passes any bytes on; what is shown and written as text here cannot hold them.
+    /// libpq accepts arbitrary bytes, but this crate stores values as strings.
     #[error("the value of \"{0}\" is not UTF-8")]
     NotText(String),
     #[error("definition of service \"{0}\" not found")]
@@ -71,7 +73,7 @@ pub enum ConninfoError {
     PositiveLogin(String),
     #[error("require_auth method \"{0}\" is specified more than once")]
     LoginTwice(String),
-    /// Valid in libpq.
+    /// The value is valid in libpq, but not implemented here.
     #[error(
         "connection option \"{0}\" is not supported with this value; remove the option or its PG* variable"
     )]

@@ -1,35 +1,36 @@
-//! The hosts of a connection, in their order.
+//! Derives the list of hosts to try from the connection options.
 
 use crate::conninfo::defaults::InForce;
 use crate::conninfo::error::ConninfoError;
 use std::path::{Path, PathBuf};
 
-/// Where a server may be.
+/// One server to try.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Host {
-    /// What names it: to a password file, and to its certificate.
+    /// The name that is matched against the password file and the server's certificate.
     pub name: String,
     pub place: Place,
     pub port: u16,
 }
 
-/// How it is reached.
+/// How a host is reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Place {
-    /// A name that is to be looked up, or an address.
+    /// A host name to resolve, or an IP address.
     Address(String),
-    /// The folder of its Unix socket.
+    /// The directory of the server's Unix socket.
     Socket(PathBuf),
 }
 
-/// Where Debian's servers have their sockets, and where others have them.
+/// Default socket directories: Debian's, then upstream PostgreSQL's.
 const SOCKET_FOLDERS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
 const PORT: u16 = 5432;
 
-/// The hosts that the options name: `hostaddr` saves the look-up of `host`, and each list has as many entries as the other.
+/// Returns the hosts that the options list. `hostaddr` avoids resolving `host`; if both are set, they must have the
+/// same number of entries.
 ///
 /// # Errors
-/// The lists do not fit together, or a port is none.
+/// The lists differ in length, or a port is invalid.
 pub fn hosts(options: &[InForce]) -> Result<Vec<Host>, ConninfoError> {
     let list = |name: &str| -> Vec<&str> {
         let option = options.iter().find(|option| option.keyword.name == name);
@@ -90,7 +91,7 @@ fn place(address: String, name: String) -> Place {
         let known = SOCKET_FOLDERS.iter().find(|folder| Path::new(folder).is_dir());
         return Place::Socket(known.unwrap_or(&SOCKET_FOLDERS[1]).into());
     }
-    // An abstract socket begins with an at sign.
+    // The name of an abstract socket starts with `@`.
     match name.starts_with(['/', '@']) {
         true => Place::Socket(name.into()),
         false => Place::Address(name),

@@ -1,14 +1,14 @@
-//! Every keyword of the manual's table, in libpq's order.
+//! All connection keywords, in libpq's order.
 
-/// One keyword.
+/// The definition of one connection option.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Keyword {
     pub name: &'static str,
-    /// The environment variable that stands in for it.
+    /// The environment variable that supplies a default.
     pub variable: Option<&'static str>,
-    /// What holds where nothing is said.
+    /// The built-in default.
     pub default: Option<&'static str>,
-    /// Not to be shown.
+    /// Whether the value must be hidden in output.
     pub secret: bool,
 }
 
@@ -71,7 +71,7 @@ pub(crate) const KEYWORDS: &[Keyword] = &[
         Some("TLSv1.2"),
     ),
     word("ssl_max_protocol_version", Some("PGSSLMAXPROTOCOLVERSION"), None),
-    // GSSAPI is not spoken here: its default is that of a libpq that was built without.
+    // GSSAPI is not supported, so the default is that of a libpq built without it.
     word("gssencmode", Some("PGGSSENCMODE"), Some("disable")),
     word("krbsrvname", Some("PGKRBSRVNAME"), Some("postgres")),
     word("gsslib", Some("PGGSSLIB"), None),
@@ -88,7 +88,7 @@ pub(crate) const KEYWORDS: &[Keyword] = &[
     word("sslkeylogfile", None, None),
 ];
 
-/// The keyword of that name.
+/// Looks up a keyword by name.
 #[must_use]
 pub fn keyword(name: &str) -> Option<&'static Keyword> {
     KEYWORDS.iter().find(|keyword| keyword.name == name)

@@ -1,7 +1,8 @@
-//! Connection strings, read as libpq reads them: the strings of its manual's chapter on connecting (34.1), and where it takes
-//! from what they leave out. As of PostgreSQL 18.
+//! Parses connection strings and applies defaults as libpq does in PostgreSQL 18 (see "Connection Strings" in its
+//! manual).
 //!
-//! *Invariant:* a string gives here what it gives there, or is refused where it is refused there: `tests/libpq.rs` asks both.
+//! Invariant: a string yields the same options as in libpq, and is rejected if libpq rejects it. `tests/libpq.rs`
+//! compares the two.
 
 mod choices;
 mod defaults;

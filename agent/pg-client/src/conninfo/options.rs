@@ -1,17 +1,19 @@
+//! The options that a connection string sets explicitly.
+
 use crate::conninfo::error::ConninfoError;
 use crate::conninfo::keywords::{KEYWORDS, Keyword, keyword};
 use crate::conninfo::{uri, words};
 use std::collections::BTreeMap;
 
-/// What a connection string sets, and nothing else.
+/// The options of a connection string, without any defaults.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Options(BTreeMap<&'static str, String>);
 
 impl Options {
-    /// Reads a string of `keyword = value`, or a URI.
+    /// Parses a `keyword = value` string or a URI.
     ///
     /// # Errors
-    /// Where libpq refuses it.
+    /// libpq would reject the string.
     pub fn parse(text: &str) -> Result<Options, ConninfoError> {
         match uri::without_scheme(text) {
             Some(_) => uri::parse(text),
@@ -19,11 +21,11 @@ impl Options {
         }
     }
 
-    /// What programs are given that take a database and options beside it: a `dbname` may itself be a connection string, whose
-    /// options count from there on.
+    /// Builds options from pairs, like `PQconnectdbParams` with `expand_dbname`. The first `dbname` may itself be a
+    /// connection string, which overrides earlier pairs and is overridden by later ones.
     ///
     /// # Errors
-    /// Where libpq refuses it.
+    /// libpq would reject the pairs.
     pub fn of_pairs<'a>(
         pairs: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Result<Options, ConninfoError> {
@@ -44,22 +46,22 @@ impl Options {
         Ok(options)
     }
 
-    /// What the string says of `name`.
+    /// Returns the value of option `name`, if it is set.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
 
-    /// Each option that is set, in the order of the manual's table.
+    /// Iterates over the options that are set, in libpq's order.
     pub fn iter(&self) -> impl Iterator<Item = (&'static Keyword, &str)> {
         KEYWORDS
             .iter()
             .filter_map(|keyword| Some((keyword, self.get(keyword.name)?)))
     }
 
-    /// Sets an option; the last one counts.
+    /// Sets an option, replacing any earlier value.
     pub fn set(&mut self, name: &str, value: String) -> Result<(), ConninfoError> {
-        // The name that `sslmode` had before 9.3.
+        // `requiressl` is the obsolete predecessor of `sslmode`.
         let (name, value) = match name {
             "requiressl" if value.starts_with('1') => ("sslmode", "require".to_owned()),
             "requiressl" => ("sslmode", "prefer".to_owned()),
@@ -70,7 +72,7 @@ impl Options {
         Ok(())
     }
 
-    /// Sets an option that nobody has set.
+    /// Sets an option unless it already has a value.
     pub(crate) fn add(&mut self, keyword: &'static Keyword, value: String) {
         self.0.entry(keyword.name).or_insert(value);
     }
@@ -98,7 +100,7 @@ mod tests {
         assert_eq!(
             pairs(&[("dbname", "app"), ("user", ""), ("dbname", "host=b")]),
             Ok(vec!["dbname=host=b".to_owned()]),
-            "only the first is looked into"
+            "only the first dbname is expanded"
         );
         assert_eq!(pairs(&[("dbname", ""), ("user", "")]), Ok(vec![]));
         assert!(pairs(&[("nonsense", "1")]).is_err());

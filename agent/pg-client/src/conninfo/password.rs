@@ -1,15 +1,15 @@
-//! Password files (34.16 of the manual).
+//! Password file (`.pgpass`) lookup, as described in the libpq manual.
 
 use std::iter::Peekable;
 use std::str::Chars;
 
-/// The password of the first line that fits, from a file's content; `host` is what names the server.
+/// Returns the password of the first matching line. `file` is the content of the password file.
 #[must_use]
 pub fn password(file: &str, host: &str, port: u16, dbname: &str, user: &str) -> Option<String> {
     if dbname.is_empty() || user.is_empty() {
         return None;
     }
-    // Both mean the server of this machine.
+    // As in libpq, an empty host and the default socket directories match `localhost`.
     let host = match host {
         "" | "/var/run/postgresql" | "/tmp" => "localhost",
         host => host,
@@ -25,7 +25,7 @@ pub fn password(file: &str, host: &str, port: u16, dbname: &str, user: &str) -> 
     })
 }
 
-/// Whether the next field is `wanted`, or stands for all; it and its colon are gone then.
+/// Consumes the next field and its colon, and returns whether the field is `wanted` or the wildcard `*`.
 fn fits(rest: &mut Peekable<Chars<'_>>, wanted: &str) -> bool {
     let mut ahead = rest.clone();
     let is_any = ahead.next() == Some('*') && ahead.next() == Some(':');
@@ -37,7 +37,7 @@ fn fits(rest: &mut Peekable<Chars<'_>>, wanted: &str) -> bool {
     found == wanted && rest.next() == Some(':')
 }
 
-/// Up to the next colon; a backslash takes the next character as it is.
+/// Reads up to the next colon. A backslash escapes the next character.
 fn field(rest: &mut Peekable<Chars<'_>>) -> String {
     let mut field = String::new();
     while let Some(c) = rest.next_if(|c| *c != ':') {

@@ -1,4 +1,4 @@
-//! Connection service files (34.17 of the manual).
+//! Connection service files (`pg_service.conf`), as described in the libpq manual.
 
 use crate::conninfo::defaults::Environment;
 use crate::conninfo::error::ConninfoError;
@@ -6,13 +6,14 @@ use crate::conninfo::keywords::{Keyword, keyword};
 use crate::conninfo::words::is_blank;
 use std::path::{Path, PathBuf};
 
-/// A line with its end must fit into libpq's buffer of 1,024.
+/// A line and its terminator must fit into libpq's buffer of 1,024 bytes.
 const LINE_MAX: usize = 1_022;
 
-/// What a service sets.
+/// The options that a service sets.
 pub(crate) type Settings = Vec<(&'static Keyword, String)>;
 
-/// The settings of `service`, and the file that has them: the user's own, or else the machine's.
+/// Returns the settings of `service` and the file that defines it. The user's file takes precedence over the
+/// system-wide one.
 pub(crate) fn look_up(
     service: &str,
     environment: &Environment,
@@ -23,7 +24,7 @@ pub(crate) fn look_up(
         None => environment.home().map(|home| home.join(".pg_service.conf")),
     };
     let of_machine = environment.system_folder().join("pg_service.conf");
-    // Only a file that was named has to be there.
+    // A missing file is an error only if `PGSERVICEFILE` names it.
     let files = [(own, named.is_some()), (Some(of_machine), false)];
     for (file, needed) in files {
         let Some(file) = file.filter(|file| needed || file.exists()) else {

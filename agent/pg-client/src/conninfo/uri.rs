@@ -1,15 +1,15 @@
-//! `postgresql://[user[:password]@][host][:port][,...][/dbname][?name=value&...]`
+//! Parser for connection URIs: `postgresql://[user[:password]@][host][:port][,...][/dbname][?name=value&...]`
 
 use crate::conninfo::error::ConninfoError;
 use crate::conninfo::options::Options;
 
-/// What follows the scheme; `None` if the text is no URI.
+/// Strips the URI scheme. Returns `None` if the text is not a URI.
 pub(crate) fn without_scheme(text: &str) -> Option<&str> {
     text.strip_prefix("postgresql://")
         .or_else(|| text.strip_prefix("postgres://"))
 }
 
-/// The text before the first of `ends`, and what begins with it.
+/// Splits `text` before the first occurrence of any character in `ends`.
 fn until<'a>(text: &'a str, ends: &[char]) -> (&'a str, &'a str) {
     text.split_at(text.find(ends).unwrap_or(text.len()))
 }
@@ -53,7 +53,7 @@ pub(crate) fn parse(uri: &str) -> Result<Options, ConninfoError> {
     Ok(options)
 }
 
-/// One host, without an IPv6 address's brackets, and what follows it.
+/// Splits off one host, without the brackets of an IPv6 address.
 fn host<'a>(uri: &str, rest: &'a str) -> Result<(&'a str, &'a str), ConninfoError> {
     let Some(address) = rest.strip_prefix('[') else {
         return Ok(until(rest, &[':', '/', '?', ',']));
@@ -84,7 +84,7 @@ fn parameters(mut rest: &str, options: &mut Options) -> Result<(), ConninfoError
             return Err(ConninfoError::ExtraEqualSign(name.to_owned()));
         }
         let (name, value) = (decoded(name, name)?, decoded(name, value)?);
-        // As JDBC writes it.
+        // JDBC's spelling of `sslmode=require`.
         let (name, value) = match (name.as_str(), value.as_str()) {
             ("ssl", "true") => ("sslmode".to_owned(), "require".to_owned()),
             _ => (name, value),
@@ -97,7 +97,7 @@ fn parameters(mut rest: &str, options: &mut Options) -> Result<(), ConninfoError
     Ok(())
 }
 
-/// An empty part sets nothing.
+/// Decodes `value` and sets the option, unless the value is empty.
 fn set_decoded(options: &mut Options, name: &str, value: &str) -> Result<(), ConninfoError> {
     match value.is_empty() {
         true => Ok(()),
@@ -105,7 +105,7 @@ fn set_decoded(options: &mut Options, name: &str, value: &str) -> Result<(), Con
     }
 }
 
-/// Undoes percent-encoding. Blanks around the text do not count, and there are none within.
+/// Decodes percent escapes. Surrounding spaces are ignored, and inner spaces are an error.
 fn decoded(name: &str, text: &str) -> Result<String, ConninfoError> {
     let own = || text.to_owned();
     let mut bytes = text.trim_matches(' ').bytes();

@@ -1,11 +1,11 @@
-//! `keyword = value` with blanks between them.
+//! Parser for connection strings of whitespace-separated `keyword = value` pairs.
 
 use crate::conninfo::error::ConninfoError;
 use crate::conninfo::options::Options;
 use std::iter::Peekable;
 use std::str::Chars;
 
-/// What C's `isspace` takes for a blank.
+/// Equivalent to C's `isspace`.
 pub(crate) fn is_blank(c: char) -> bool {
     matches!(c, ' ' | '\t'..='\r')
 }
@@ -39,7 +39,7 @@ fn skip_blanks(rest: &mut Peekable<Chars<'_>>) {
     while rest.next_if(|c| is_blank(*c)).is_some() {}
 }
 
-/// Up to the next blank; a backslash takes the next character as it is.
+/// Reads an unquoted value up to the next whitespace. A backslash escapes the next character.
 fn plain(rest: &mut Peekable<Chars<'_>>) -> String {
     let mut value = String::new();
     while let Some(c) = rest.next() {

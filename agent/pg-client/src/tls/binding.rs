@@ -1,11 +1,12 @@
-//! What binds a login to the connection that it is made on: a hash of the server's certificate (RFC 5929, `tls-server-end-point`).
-//! Somebody in between has another certificate, and so cannot pass the login on.
+//! Channel binding by a hash of the server's certificate (RFC 5929, `tls-server-end-point`). A man in the middle has a
+//! different certificate, and so cannot relay the login.
 
 use crate::tls::x509::has_unsupported_key;
 use ring::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
 
-/// The kinds of signature whose hash the RFC says, as their object identifiers stand in a certificate. MD5 and SHA-1 are
-/// replaced by SHA-256. Of others (Ed25519, say) it says nothing: then nothing is bound, which a server takes.
+/// The hash function for each signature algorithm, by DER-encoded object identifier. The RFC replaces MD5 and SHA-1
+/// with SHA-256. It defines no hash for other algorithms such as Ed25519, so those get no channel binding, which
+/// servers accept.
 const HASHES: [(&[u8], &Algorithm); 9] = [
     // RSA: 1.2.840.113549.1.1.x
     (&[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 4], &SHA256),
@@ -20,7 +21,7 @@ const HASHES: [(&[u8], &Algorithm); 9] = [
     (&[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 4], &SHA512),
 ];
 
-/// The hash of a certificate, in DER, by the one that its signature was made with.
+/// Hashes a DER certificate with the hash function of its signature algorithm.
 pub(crate) fn end_point(certificate: &[u8]) -> Option<Vec<u8>> {
     // The server has not proved that it owns such a certificate.
     if has_unsupported_key(certificate) {
@@ -31,7 +32,8 @@ pub(crate) fn end_point(certificate: &[u8]) -> Option<Vec<u8>> {
     Some(digest(algorithm, certificate).as_ref().to_vec())
 }
 
-/// A certificate is a sequence of what was signed, how, and the signature; the second begins with its identifier.
+/// Returns the object identifier of the signature algorithm. A certificate is a sequence of the signed part, the
+/// algorithm and the signature.
 fn signature_algorithm(certificate: &[u8]) -> Option<&[u8]> {
     let (parts, _) = element(certificate)?;
     let (_, how) = element(parts)?;
@@ -39,7 +41,7 @@ fn signature_algorithm(certificate: &[u8]) -> Option<&[u8]> {
     Some(element(how)?.0)
 }
 
-/// The content of the first element, and what comes after it.
+/// Splits DER input into the content of its first element and the remaining bytes.
 pub(crate) fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
     const LONG: u8 = 0x80;
     let (first, rest) = der.get(1..)?.split_first()?;

@@ -15,28 +15,28 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsConnector, client};
 use webpki::CertRevocationList;
 
-/// Servers from version 17 on ask for it where TLS begins at once; older ones read past it.
+/// Required by PostgreSQL 17 and later for direct TLS negotiation, and ignored by older servers.
 const PROTOCOL: &[u8] = b"postgresql";
 
-/// Makes connections to servers whose certificates it examines.
+/// A TLS connector that verifies server certificates.
 #[derive(Clone)]
 pub struct Tls {
     config: Arc<ClientConfig>,
     own: Option<Arc<CertifiedKey>>,
 }
 
-/// What a client shows of itself.
+/// A client's certificate chain and private key.
 pub(crate) type Own = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-/// What a client goes by.
+/// The inputs from which a [`Tls`] is built.
 pub(crate) struct Terms {
     pub demand: Demand,
-    /// In PEM.
+    /// The trusted CA certificates, in PEM format.
     pub authorities: Vec<u8>,
     pub revoked: Vec<CertRevocationList<'static>>,
     pub own: Option<Own>,
     pub versions: Vec<&'static SupportedProtocolVersion>,
-    /// Whether the server is told, unencrypted, by which name it is meant.
+    /// Whether to send the host name, unencrypted, as SNI.
     pub tells_name: bool,
     /// Whether the common name can identify the host, as in libpq.
     pub common_name: bool,
@@ -57,10 +57,10 @@ impl Terms {
 }
 
 impl Tls {
-    /// One that knows a server by its host's name and these authorities, in PEM.
+    /// Creates a connector that verifies the host name and trusts the given CA certificates, in PEM format.
     ///
     /// # Errors
-    /// They are none.
+    /// The text contains no usable CA certificate.
     pub fn verifying(authorities: &str) -> Result<Tls, TlsError> {
         Tls::new(Terms::of(Demand::Host, authorities.as_bytes().to_vec()))
     }
@@ -100,7 +100,7 @@ impl Tls {
         })
     }
 
-    /// The same verification for an HTTP/1.1 client, without a client certificate.
+    /// Returns a configuration with the same verification for an HTTP/1.1 client, without a client certificate.
     #[must_use]
     pub fn https_config(&self) -> ClientConfig {
         let mut config = ClientConfig::clone(&self.config);
@@ -108,10 +108,10 @@ impl Tls {
         config
     }
 
-    /// Begins TLS on a connection on which the server has agreed to it.
+    /// Performs the TLS handshake on a connection whose server has accepted the SSL request.
     ///
     /// # Errors
-    /// The server is not the one that was meant, or the connection broke.
+    /// The server's certificate failed verification, or the connection broke.
     pub async fn begin<S>(&self, host: &str, stream: S) -> io::Result<client::TlsStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,

@@ -1,4 +1,5 @@
-//! TLS to PostgreSQL servers, as libpq's manual has it (34.19): what `sslmode` asks of a certificate, and in which files it looks.
+//! TLS to PostgreSQL servers, following "SSL Support" in the libpq manual: the checks that each `sslmode` implies, and
+//! the default file locations.
 
 mod binding;
 mod connector;
@@ -12,13 +13,13 @@ pub(crate) use connector::Handshake;
 pub use connector::Tls;
 pub use options::{TlsError, TlsOptions};
 
-/// What is asked of a server's certificate.
+/// How thoroughly a server's certificate is verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Demand {
-    /// Nothing: whoever is in between can read and write.
+    /// No verification. A man in the middle can read and modify the traffic.
     Nothing,
-    /// That an authority has signed it.
+    /// The certificate must be signed by a trusted CA (`verify-ca`).
     Authority,
-    /// That it is the certificate of this very host, too.
+    /// The certificate must also match the host name (`verify-full`).
     Host,
 }

@@ -1,4 +1,4 @@
-//! What a connection string says of TLS, and where libpq looks for the files that it does not name.
+//! The TLS options of a connection string, and libpq's default locations for the files that they omit.
 
 use crate::tls::connector::{Own, Terms};
 use crate::tls::{Demand, Tls};
@@ -12,7 +12,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use webpki::{CertRevocationList, OwnedCertRevocationList};
 
-/// Why there is no TLS by these files.
+/// The reason why the TLS options or files are unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     #[error("{0}")]
@@ -34,7 +34,7 @@ impl From<rustls::Error> for TlsError {
     }
 }
 
-/// What a connection string says of TLS, under libpq's names; `None` where it says nothing.
+/// The TLS options of a connection string, under libpq's names; `None` if unset.
 #[derive(Clone, Default)]
 pub struct TlsOptions {
     pub sslrootcert: Option<String>,
@@ -47,11 +47,11 @@ pub struct TlsOptions {
     pub sslsni: Option<String>,
     pub ssl_min_protocol_version: Option<String>,
     pub ssl_max_protocol_version: Option<String>,
-    /// Where `.postgresql` is looked for.
+    /// The home directory that contains `.postgresql`.
     pub home: Option<PathBuf>,
 }
 
-/// Where distributions keep the authorities that the machine trusts.
+/// The paths of the system CA bundle on common distributions.
 const OF_THE_MACHINE: [&str; 3] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -59,17 +59,18 @@ const OF_THE_MACHINE: [&str; 3] = [
 ];
 
 impl TlsOptions {
-    /// What makes connections that are `sslmode`: `require`, `verify-ca` or `verify-full`; of others what `require` does.
+    /// Builds a connector for `sslmode`. Only `verify-ca`, `verify-full`, and `require` with a root certificate file
+    /// verify the server.
     ///
     /// # Errors
-    /// A file is missing that it needs, or is of no use.
+    /// A required file is missing or invalid.
     pub fn tls(&self, sslmode: &str) -> Result<Tls, TlsError> {
         let (file, named) = self.authorities();
         let there = file.as_ref().is_some_and(|file| file.exists());
         let demand = match sslmode {
             "verify-full" => Demand::Host,
             "verify-ca" => Demand::Authority,
-            // With a file of authorities it has always looked at them.
+            // As in libpq, `require` verifies the CA if a root certificate file exists.
             "require" if there => Demand::Authority,
             _ => Demand::Nothing,
         };
@@ -116,7 +117,7 @@ impl TlsOptions {
         }
     }
 
-    /// The versions of TLS that will do. The ones before 1.2, which nobody should use, are not spoken here.
+    /// Returns the permitted TLS versions. Versions before 1.2 are insecure and not supported.
     fn versions(&self) -> Result<Vec<&'static SupportedProtocolVersion>, TlsError> {
         const KNOWN: [&str; 4] = ["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"];
         let place = |version: &Option<String>| {
@@ -138,8 +139,8 @@ impl TlsOptions {
         }
     }
 
-    /// Lists of revoked certificates: those in the file and the folder that are named, or else where libpq looks. As there, a
-    /// file that does not exist says nothing.
+    /// Loads the revocation lists from `sslcrl` and `sslcrldir`, or else from libpq's default location. As in libpq, a
+    /// missing file is ignored.
     fn revoked(&self) -> Result<Vec<CertRevocationList<'static>>, TlsError> {
         let mut files: Vec<PathBuf> = self.sslcrl.iter().map(PathBuf::from).collect();
         if let Some(folder) = &self.sslcrldir {
@@ -164,7 +165,7 @@ impl TlsOptions {
         Ok(lists)
     }
 
-    /// What the client shows of itself, if it has something.
+    /// Loads the client certificate and key, if there is a certificate.
     fn own(&self) -> Result<Option<Own>, TlsError> {
         if self.sslcertmode.as_deref() == Some("disable") {
             return Ok(None);
@@ -221,7 +222,7 @@ fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
     })
 }
 
-/// libpq takes a key only that nobody else can read: 0600 at most, or 0640 where it is root's.
+/// Applies libpq's rule for key files: the mode must be at most 0600, or 0640 if root owns the file.
 fn is_private(key: &Path) -> Result<(), TlsError> {
     let refused = |why: String| TlsError::File {
         file: key.to_owned(),
@@ -242,7 +243,7 @@ mod tests {
     use super::*;
 
     fn home() -> (tempfile::TempDir, TlsOptions) {
-        let home = tempfile::tempdir().expect("a folder");
+        let home = tempfile::tempdir().expect("a temporary directory");
         fs::create_dir(home.path().join(".postgresql")).expect("made");
         let files = TlsOptions {
             home: Some(home.path().to_owned()),
@@ -272,7 +273,7 @@ mod tests {
         assert!(why.contains(".postgresql/root.crt"), "{why}");
         let root = home.path().join(".postgresql/root.crt");
         fs::write(&root, "nothing of use").expect("written");
-        let why = files.tls("require").err().expect("it is looked at").to_string();
+        let why = files.tls("require").err().expect("require must read an existing root certificate").to_string();
         assert!(why.contains("root.crt"), "{why}");
         fs::write(&root, authority()).expect("written");
         assert!(files.tls("verify-full").is_ok());

@@ -1,4 +1,4 @@
-//! Lists of revoked certificates, against a server that shows its own.
+//! Tests of certificate revocation lists against an in-memory TLS server.
 
 use crate::tls::TlsOptions;
 use rcgen::{
@@ -62,7 +62,7 @@ impl Authority {
 
 #[tokio::test]
 async fn a_server_whose_certificate_was_revoked_is_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let authority = Authority::new(folder.path());
     let list = folder.path().join("revoked.crl");
     let lists = folder.path().join("lists");
@@ -86,7 +86,7 @@ async fn a_server_whose_certificate_was_revoked_is_refused() {
     assert_eq!(
         shown(&options).await,
         Ok(()),
-        "a list that does not exist says nothing"
+        "a missing list is ignored"
     );
     for (revoked, until, why) in [
         (SERIAL + 1, 2200, None),

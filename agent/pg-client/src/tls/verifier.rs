@@ -1,4 +1,4 @@
-//! Whether a server's certificate will do.
+//! Verification of server certificates.
 
 use crate::tls::Demand;
 use crate::tls::x509::{
@@ -18,17 +18,18 @@ pub(crate) struct Verifier {
     pub demand: Demand,
     /// Whether the common name can identify the host.
     pub common_name: bool,
-    /// The authorities' certificates, as they stand in the file.
+    /// The CA certificates, unparsed.
     pub roots: Vec<CertificateDer<'static>>,
     pub store: RootCertStore,
-    /// Lists of certificates that no longer count. Where there are any, each authority in a chain must have one.
+    /// Certificate revocation lists. If there are any, every CA in a chain must have one.
     pub revoked: Vec<CertRevocationList<'static>>,
     pub provider: Arc<CryptoProvider>,
 }
 
 impl Verifier {
-    /// Where any certificate is accepted, the handshake signature matters only to channel binding. A key that cannot be
-    /// checked gets no channel binding (see `binding::end_point`), but the connection is still encrypted.
+    /// Returns whether to skip the handshake signature check. Without certificate verification, that signature matters
+    /// only for channel binding. A key that cannot be checked gets no channel binding (see `binding::end_point`), but
+    /// the connection is still encrypted.
     fn only_encrypts(&self, certificate: &[u8]) -> bool {
         self.demand == Demand::Nothing && has_unsupported_key(certificate)
     }

@@ -1,4 +1,4 @@
-//! The same string, read here and by the real libpq through its C interface: the same options, or refused by both.
+//! Differential tests against the real libpq: both must parse a string to the same options, or both must reject it.
 #![expect(unsafe_code, reason = "libpq is asked by its C interface")]
 
 mod outcomes;
@@ -106,7 +106,8 @@ fn by_libpq(libpq: &Libpq, text: &str) -> Parsed {
     let text = CString::new(text).expect("without NUL");
     let mut why = std::ptr::null_mut();
     let mut found = BTreeMap::new();
-    // SAFETY: the rows end with one that has no keyword; all texts end with a NUL, and are copied before they are freed.
+    // SAFETY: the array ends with an entry whose keyword is null. All strings are NUL-terminated, and are copied before
+    // they are freed.
     unsafe {
         let rows = (libpq.parse)(text.as_ptr(), &raw mut why);
         if rows.is_null() {
@@ -130,7 +131,7 @@ fn by_libpq(libpq: &Libpq, text: &str) -> Parsed {
 
 fn compare(text: &str) -> Result<(), TestCaseError> {
     let Some(libpq) = libpq() else { return Ok(()) };
-    // Blanks in a URI are taken as they are before 18, which also has more keywords.
+    // libpq before 18 keeps spaces in a URI. It also knows fewer keywords.
     if text.contains('\0') || (libpq.version < 180_000 && text.contains(' ') && text.contains("://")) {
         return Ok(());
     }
@@ -146,7 +147,7 @@ fn compare(text: &str) -> Result<(), TestCaseError> {
         })
         .map_err(|error| error.to_string());
     let there = by_libpq(libpq, text);
-    // It names the first byte of a character.
+    // libpq's message can quote only the first byte of a multibyte character.
     let there = match there {
         Err(why) if why.contains('\u{fffd}') => Err(here.clone().err().unwrap_or(why)),
         there => there,
@@ -247,17 +248,17 @@ fn every_keyword_of_the_newest_libpq_is_known() {
     for (name, variable, default) in names {
         let known = pg_client::conninfo::keyword(&name).unwrap_or_else(|| panic!("{name} is not known"));
         assert_eq!(known.variable, variable.as_deref(), "{name}");
-        // Without GSSAPI it is another one.
+        // pgctl's default is that of a libpq built without GSSAPI.
         if name != "gssencmode" {
             assert_eq!(known.default, default.as_deref(), "{name}");
         }
     }
 }
 
-/// Why libpq does not even look for a server; `None` where it does.
+/// Returns the error with which libpq rejects the options before connecting, or `None` if it attempts to connect.
 fn refused_by_libpq(libpq: &Libpq, text: &str) -> Option<String> {
     let text = CString::new(text).expect("without NUL");
-    // SAFETY: the message is copied before its connection goes.
+    // SAFETY: the message is copied before its connection is freed.
     let said = unsafe {
         let connection = (libpq.connect)(text.as_ptr());
         let said = CStr::from_ptr((libpq.message)(connection))
@@ -322,14 +323,14 @@ fn values_are_refused_before_a_server_is_looked_for_as_libpq_refuses_them() {
         "connect_timeout=99999999999",
     ] {
         let text = format!("host=/nowhere {text}");
-        let options = in_force(&Options::parse(&text).expect("valid"), &environment).expect("in force");
+        let options = in_force(&Options::parse(&text).expect("valid"), &environment).expect("valid options");
         let here = check(&options).err().map(|error| error.to_string());
         let there = refused_by_libpq(libpq, &text);
         if text.ends_with("sslmode=''") {
             // Known difference: pgctl treats an empty value as unset.
             assert!(here.is_none() && there.is_some(), "{here:?}, {there:?}");
         } else if text.contains("connect_timeout") {
-            // libpq parses the timeout only after it has found a socket, so it gives no verdict here.
+            // libpq parses the timeout only after it has found a socket, so there is nothing to compare with.
             assert_eq!(here.is_none(), text.ends_with("' 5 '"), "{text}");
         } else {
             // The messages differ in quoting, and in whether they repeat a method's "!".

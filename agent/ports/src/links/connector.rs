@@ -1,3 +1,5 @@
+//! Opens connections to other agents.
+
 use crate::names::Names;
 use std::io;
 use tokio::net::TcpStream;

@@ -1,4 +1,4 @@
-//! The agents' port: who knocks is asked who it is, each beside the others.
+//! Accepts connections on the agent's port and authenticates them concurrently.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -15,20 +15,20 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 use trust::{Caller, Trust};
 
-/// So many may be asked at once. One more, and the one that has been asked for longest is shown out: whoever belongs here has
-/// answered long before.
+/// The maximum number of concurrent handshakes. A further one aborts the oldest, since a legitimate client finishes
+/// long before that.
 const ASKED_AT_ONCE: usize = 256;
-/// How long nobody is taken when the process has no more files to open.
+/// The pause after a failed `accept`, typically because the process is out of file descriptors.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// A connection of somebody who was let in.
+/// An authenticated connection.
 pub struct Guest {
     stream: trust::Stream,
     caller: Caller,
     from: SocketAddr,
 }
 
-/// Who it is, and where it comes from: what each of its requests carries.
+/// The identity and address of a client, attached to each of its requests.
 #[derive(Debug, Clone)]
 pub struct Visitor {
     pub caller: Caller,
@@ -49,7 +49,8 @@ impl std::fmt::Display for Visitor {
     }
 }
 
-/// Those who connect to `listener` and are let in. Somebody who says nothing holds nobody up.
+/// Returns a stream of the authenticated connections on `listener`. A client that stalls its handshake does not delay
+/// others.
 pub fn let_in(listener: TcpListener, trust: Trust) -> impl Stream<Item = io::Result<Guest>> {
     let (guests, let_in) = mpsc::channel(16);
     tokio::spawn(async move {
@@ -71,7 +72,7 @@ pub fn let_in(listener: TcpListener, trust: Trust) -> impl Stream<Item = io::Res
             let (trust, guests) = (trust.clone(), guests.clone());
             let asking = tokio::spawn(async move {
                 match ask(stream, from, &trust).await {
-                    // The server has stopped if nobody takes it.
+                    // Sending fails only if the server has stopped.
                     Ok(guest) => drop(guests.send(Ok(guest)).await),
                     Err(error) => tracing::debug!(%from, %error, "connection rejected"),
                 }

@@ -1,4 +1,4 @@
-//! Connections to agents and from them: where they lead, and who is at their other end.
+//! Outgoing and incoming agent connections: address resolution and peer authentication.
 
 mod connector;
 mod listener;

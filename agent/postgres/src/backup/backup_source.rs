@@ -1,4 +1,4 @@
-//! What a base backup is read from: the server's own copy of its data directory, as one archive.
+//! Implements [`BackupSource`] for the local server, which streams its data directory as one archive.
 
 use crate::backup::base_backup_stream::{BaseBackupStream, Wanted};
 use crate::processes::postmaster::set_oom_score;
@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 
 const SQL_WITHIN: Duration = Duration::from_secs(5);
-/// Gives a program the disk only when nobody else wants it.
+/// Used to run programs at idle I/O priority.
 const IONICE: &str = "/usr/bin/ionice";
 /// The first version that sends all of its archives in one stream.
 const STREAMED_SINCE: u32 = 15;
@@ -27,7 +27,8 @@ impl Instance {
                 SQL_WITHIN,
             )
             .await?;
-        // By two clocks, perhaps: so a minute is added. The folder changes with each link in it.
+        // `pg_tblspc` is modified whenever a link is added. The two timestamps may come from different clocks, hence
+        // the margin of one minute.
         let fresh = "SELECT EXISTS (SELECT FROM pg_tablespace WHERE pg_tablespace_location(oid) <> '') \
                      AND (pg_stat_file('pg_tblspc')).modification > checkpoint_time - interval '1 minute' \
                      FROM pg_control_checkpoint()";
@@ -45,8 +46,10 @@ impl Instance {
         })
     }
 
-    /// WAL comes from the archive, so that no WAL rate can fail a backup. Before version 15 the copy is made by
-    /// `pg_basebackup`, which would then wait without limit for this node's archiver.
+    /// Returns whether a backup includes its WAL.
+    ///
+    /// Normally WAL comes from the archive, so that no WAL rate can fail a backup. Before version 15 the copy is made
+    /// by `pg_basebackup`, which would then wait indefinitely for this node's archiver.
     fn backs_up_wal(&self) -> bool {
         self.major() < STREAMED_SINCE
     }
@@ -71,7 +74,7 @@ impl Instance {
         Some(format!("relation \"{relation}\" in database \"{database}\""))
     }
 
-    /// The server's archive of its data directory.
+    /// Starts a base backup and returns its archive stream.
     async fn archive_stream(&self, max_rate_kb: Option<u32>) -> Result<Box<dyn ArchiveStream>, PgError> {
         let session = self.session(&[], SQL_WITHIN).await?;
         let outside = "SELECT string_agg(spcname, ', ' ORDER BY spcname) FROM pg_tablespace \
@@ -91,7 +94,7 @@ impl Instance {
             });
         }
         if self.backs_up_wal() {
-            // It ends with the session.
+            // The slot is temporary, so it is dropped with the session.
             let slot =
                 "SELECT pg_create_physical_replication_slot('pgctlbackup_' || pg_backend_pid(), true, true)";
             session
@@ -169,7 +172,7 @@ impl BackupSource for Instance {
             // SAFETY: between fork and exec this makes system calls on constants, and allocates nothing.
             unsafe {
                 command.pre_exec(|| {
-                    // Where memory runs out, a drill or a dump goes before the server that clients use.
+                    // Make the OOM killer choose a drill or a dump before the production server.
                     set_oom_score(c"1000");
                     Ok(())
                 });

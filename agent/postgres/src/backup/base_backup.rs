@@ -1,4 +1,4 @@
-//! Copying a whole database cluster from a running server.
+//! Creates the data directory from a base backup of a running server.
 
 use super::program_copy::CHECKSUM_FAILURE;
 use crate::configuration::certificates::conninfo_pairs;
@@ -10,7 +10,7 @@ use agent_core::view::Upstream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-/// Configuration is for its owner alone.
+/// Only the owner may access configuration files.
 const CONF_MODE: u32 = 0o600;
 /// After this many errors other than an outage, an interrupted copy is discarded.
 const RESUME_TRIES: u32 = 3;
@@ -22,12 +22,13 @@ impl Instance {
         self.last_copy_was_damaged().load(Ordering::Relaxed)
     }
 
-    /// Copies the database cluster that runs at `from`, with the WAL that the copy needs. It takes its place only when it
-    /// is complete and on disk. `progress` is told the bytes that have come and, once known, how many it will be.
+    /// Copies the database cluster that runs at `from`, with the WAL that the copy needs. The copy becomes the data
+    /// directory only when it is complete and durable. `progress` receives the bytes copied and, once known, the total.
     ///
     /// # Errors
-    /// If the data directory is not empty (set it aside first), a server or another job uses it, or the copy fails: full
-    /// disk, wrong password, source gone. The next call resumes the copy.
+    ///
+    /// Fails if the data directory is not empty (set it aside first), if a server or another job is using it, or if the
+    /// copy fails. The next call resumes the copy.
     pub async fn base_backup(
         &self,
         from: &Upstream,
@@ -49,7 +50,7 @@ impl Instance {
         match &copied {
             Ok(_) => self.last_copy_was_damaged().store(false, Ordering::Relaxed),
             Err(PgError::DamagedPage { .. }) => self.last_copy_was_damaged().store(true, Ordering::Relaxed),
-            // The agent may need the same volume.
+            // Discard the partial copy, because the agent may need the same volume.
             Err(error) if error.to_string().contains("No space left on device") => {
                 self.unfinished_place()?;
                 self.mappings(&tablespaces)?;
@@ -142,7 +143,7 @@ impl Instance {
         copied.map(|_| place)
     }
 
-    /// Debian's servers keep their configuration elsewhere, and a copy has none.
+    /// Creates missing configuration files. Debian keeps them outside the data directory, so a copy has none.
     fn complete_configuration(&self, place: &Path) -> Result<(), PgError> {
         for name in ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"] {
             let file = place.join(name);
@@ -173,14 +174,14 @@ impl Instance {
 }
 
 impl Instance {
-    /// The connection string of a program that reads from `from`.
+    /// Builds the connection string for a program that copies from `from`.
     pub(crate) fn source(
         &self,
         from: &Upstream,
         user: &str,
         dbname: Option<&str>,
     ) -> Result<String, PgError> {
-        // A node that is still empty has written none.
+        // A node without data may not have written its certificate files yet.
         self.write_certificates()?;
         let port = from.port.to_string();
         let mut pairs = vec![
@@ -201,7 +202,7 @@ impl Instance {
     }
 }
 
-/// Whether a comparison with the source can fail in the same way again, unlike after an outage.
+/// Returns whether `error` is likely to recur on a retry, unlike an outage.
 fn may_persist(error: &PgError) -> bool {
     matches!(
         error,
@@ -209,7 +210,7 @@ fn may_persist(error: &PgError) -> bool {
     )
 }
 
-/// Reads `  23456/78901 kB (29%), 0/1 tablespace (...)` into bytes.
+/// Parses a line such as `  23456/78901 kB (29%), 0/1 tablespace (...)` into the bytes done and the total.
 fn parse_progress(line: &str) -> Option<(u64, Option<u64>)> {
     let (done, rest) = line.trim_start().split_once('/')?;
     let (total, _) = rest.split_once(" kB")?;

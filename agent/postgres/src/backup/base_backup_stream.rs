@@ -1,5 +1,6 @@
-//! The server's own copy of itself, asked for over the replication protocol. `pg_basebackup` would be one program more
-//! through which every byte goes, and writes tablespaces into files only.
+//! Takes a base backup directly over the replication protocol.
+//!
+//! `pg_basebackup` would add a process that copies every byte, and it can write tablespaces only to files.
 
 use crate::backup::merged_archive::Merger;
 use agent_ports::ArchiveStream;
@@ -11,17 +12,17 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// Pieces that wait between the server and whoever reads.
+/// How many chunks are buffered between the server and the reader.
 const AHEAD: usize = 4;
-/// Bytes of a message; the server's own are 64 KiB at most here.
+/// The limit on a message's size. The server's messages are at most 64 KiB here.
 const MESSAGE_MAX: usize = 64 << 20;
-/// Bytes that are handed on at once, but for the last.
+/// The minimum size of each chunk that is passed on, except the last.
 const PIECE: usize = 256 << 10;
 
 const DATA_CORRUPTED: &[u8] = b"XX001";
 const MAX_WARNINGS: usize = 100;
 
-/// What is asked for.
+/// The options of a `BASE_BACKUP` command.
 pub struct Wanted {
     /// The local server, over its socket.
     pub target: Target,
@@ -39,13 +40,13 @@ impl Wanted {
     }
 }
 
-/// The archive as it comes. Dropping it breaks the copy off.
+/// A base backup in progress. Dropping it cancels the backup.
 pub struct BaseBackupStream<K> {
     pieces: mpsc::Receiver<Vec<u8>>,
-    /// Until its outcome is known.
+    /// The task that reads from the server. `None` once its result was taken.
     copying: Option<JoinHandle<Result<Vec<String>, String>>>,
     checksum_failures: Vec<String>,
-    /// Goes with it.
+    /// A value that must live as long as the backup, such as a session.
     _kept: K,
 }
 
@@ -58,7 +59,7 @@ impl<K> Drop for BaseBackupStream<K> {
 }
 
 impl<K> BaseBackupStream<K> {
-    /// Begins the copy. `kept` is dropped with it.
+    /// Starts the backup. `kept` is dropped with the stream.
     pub fn begin(wanted: Wanted, kept: K) -> BaseBackupStream<K> {
         let (into, pieces) = mpsc::channel(AHEAD);
         BaseBackupStream {
@@ -90,7 +91,7 @@ impl<K: Send> ArchiveStream for BaseBackupStream<K> {
     }
 }
 
-/// Returns the checksum failures.
+/// Runs the backup and sends the merged archive to `into`. Returns the checksum failures.
 async fn copy(wanted: Wanted, into: mpsc::Sender<Vec<u8>>) -> Result<Vec<String>, String> {
     let mut server = Server::connect(wanted.target.clone()).await?;
     server.query(&wanted.command()).await?;
@@ -117,7 +118,7 @@ async fn copy(wanted: Wanted, into: mpsc::Sender<Vec<u8>>) -> Result<Vec<String>
                 Some((b'm', _)) => is_manifest = true,
                 Some((b'd', piece)) if is_manifest => merger.manifest(piece),
                 Some((b'd', piece)) => merger.feed(piece)?,
-                // How far it is.
+                // A progress report.
                 Some((b'p', _)) => {}
                 other => {
                     return Err(format!(
@@ -134,7 +135,7 @@ async fn copy(wanted: Wanted, into: mpsc::Sender<Vec<u8>>) -> Result<Vec<String>
             }
             b'Z' if complete => return Ok(Vec::new()),
             b'Z' => return Err("the server sent no data".to_owned()),
-            // Beginnings and ends of results, and of the copy.
+            // RowDescription, CommandComplete and CopyOutResponse need no action.
             b'T' | b'C' | b'H' => {}
             other => return Err(unknown(other)),
         }
@@ -149,7 +150,7 @@ fn unknown(kind: u8) -> String {
     format!("unexpected message type {:?} from the server", char::from(kind))
 }
 
-/// A row of the server's list of tablespaces; `None` for the data directory, and for rows of other results.
+/// Parses a row of the server's tablespace list. Returns `None` for the data directory, and for rows of other results.
 fn tablespace(row: &[u8]) -> Result<Option<(u32, String)>, String> {
     let odd = || "could not parse the server's tablespace list".to_owned();
     let mut rest = row.get(2..).ok_or_else(odd)?;
@@ -172,7 +173,7 @@ fn tablespace(row: &[u8]) -> Result<Option<(u32, String)>, String> {
     }
 }
 
-/// Whose archive begins: the name is `OID.tar` or `base.tar`.
+/// Returns the tablespace OID for an archive named `OID.tar`, or `None` for `base.tar`.
 fn archive_of(names: &[u8]) -> Result<Option<u32>, String> {
     let name = names.split(|byte| *byte == 0).next().unwrap_or_default();
     let name = String::from_utf8_lossy(name);
@@ -183,10 +184,10 @@ fn archive_of(names: &[u8]) -> Result<Option<u32>, String> {
     }
 }
 
-/// A replication connection over the server's own socket.
+/// A replication connection over the server's Unix socket.
 struct Server {
     stream: BufReader<Box<dyn Stream>>,
-    /// Of the message that came last.
+    /// The body of the last message.
     body: Vec<u8>,
     warnings: Vec<String>,
 }
@@ -220,7 +221,7 @@ impl Server {
         sent.map_err(|error| error.to_string())
     }
 
-    /// The kind of the next message; notices and settings are passed over.
+    /// Reads the next message and returns its type. Skips notices and parameter status messages.
     async fn next(&mut self) -> Result<u8, String> {
         let lost = |error: std::io::Error| format!("lost the connection to the server: {error}");
         loop {
@@ -253,7 +254,7 @@ fn field(body: &[u8], kind: u8) -> Option<&[u8]> {
         .find_map(|field| field.strip_prefix(&[kind]))
 }
 
-/// The message of an error or a notice, with its detail and hint.
+/// Formats an error or a notice, with its detail and hint.
 fn said(body: &[u8]) -> String {
     let fields = body.split(|byte| *byte == 0).filter_map(<[u8]>::split_first);
     let wanted = fields.filter(|(kind, _)| matches!(kind, b'M' | b'D' | b'H'));
@@ -283,7 +284,7 @@ mod tests {
         let fast = Some((16_384, "/srv/fast".to_owned()));
         assert_eq!(of(&[Some("16384"), Some("/srv/fast"), None]), Ok(fast));
         assert_eq!(of(&[None, None, Some("1")]), Ok(None), "the data directory");
-        assert_eq!(of(&[Some("0/2000028"), Some("1")]), Ok(None), "where it begins");
+        assert_eq!(of(&[Some("0/2000028"), Some("1")]), Ok(None), "the start position");
         assert!(of(&[Some("x"), Some("/a"), None]).is_err());
         let whole = row(&[Some("16384"), Some("/srv/fast"), None]);
         for length in 0..whole.len() {

@@ -1,9 +1,11 @@
-//! One archive out of the several that a server with tablespaces sends: first a link to each tablespace, then the files of
-//! each under `pg_tblspc/OID/`, as the server's manifest names them, then the data directory, and the manifest last.
+//! Merges the tar archives that a server sends, one per tablespace, into a single archive.
+//!
+//! The output has a link for each tablespace, then each tablespace's files under `pg_tblspc/OID/` (as the manifest
+//! names them), then the data directory, and finally the manifest.
 
-/// Bytes of a header, and what content is padded to.
+/// The size of a tar header. File contents are padded to a multiple of it.
 const BLOCK: usize = 512;
-/// The longest name, and the longest target of a link, that a header holds.
+/// The longest name or link target that fits in a header.
 const NAME_MAX: usize = 99;
 /// The two empty blocks that end an archive.
 const END: usize = 2 * BLOCK;
@@ -11,22 +13,22 @@ const MANIFEST: &str = "backup_manifest";
 const FILE: u8 = b'0';
 const LINK: u8 = b'2';
 
-/// Takes the archives one after the other; what comes of it is taken out with [`Merger::take`].
+/// Consumes the archives one after another. [`Merger::take`] returns the merged output.
 #[derive(Debug, Default)]
 pub(crate) struct Merger {
-    /// Of the names in the archive that is coming in.
+    /// The prefix for the names in the current archive.
     prefix: String,
     header: Vec<u8>,
-    /// Of the content and its padding.
+    /// The bytes of the current file's content and padding that are still to come.
     left: u64,
-    /// The archive that is coming in has ended.
+    /// Whether the current archive's end marker was seen.
     ended: bool,
     manifest: Vec<u8>,
     out: Vec<u8>,
 }
 
 impl Merger {
-    /// There is a tablespace.
+    /// Writes the link for a tablespace.
     pub(crate) fn tablespace(&mut self, oid: u32, location: &str) -> Result<(), String> {
         if !location.starts_with('/') {
             return Err(format!(
@@ -39,7 +41,7 @@ impl Merger {
         Ok(())
     }
 
-    /// The next archive begins: that of a tablespace, or of the data directory.
+    /// Starts the next archive: that of a tablespace or, with `None`, of the data directory.
     pub(crate) fn begin(&mut self, tablespace: Option<u32>) -> Result<(), String> {
         self.end_archive()?;
         self.prefix = tablespace.map_or(String::new(), |oid| format!("pg_tblspc/{oid}/"));
@@ -54,7 +56,7 @@ impl Merger {
         }
     }
 
-    /// The next bytes of the archive.
+    /// Consumes the next bytes of the current archive.
     pub(crate) fn feed(&mut self, mut bytes: &[u8]) -> Result<(), String> {
         while !bytes.is_empty() {
             if self.left > 0 {
@@ -84,7 +86,7 @@ impl Merger {
             return Err("the server's archive has data after its end marker".to_owned());
         }
         let name = text(&header[..100]);
-        // Those to the tablespaces are there already.
+        // The links to tablespaces were already written.
         if header[156] == LINK && name.trim_start_matches("./").starts_with("pg_tblspc/") {
             return Ok(());
         }
@@ -99,12 +101,12 @@ impl Merger {
         Ok(())
     }
 
-    /// The next bytes of the manifest.
+    /// Consumes the next bytes of the manifest.
     pub(crate) fn manifest(&mut self, bytes: &[u8]) {
         self.manifest.extend_from_slice(bytes);
     }
 
-    /// Everything has come.
+    /// Appends the manifest and the end marker, after all input was consumed.
     pub(crate) fn end(&mut self) -> Result<(), String> {
         self.end_archive()?;
         if self.manifest.is_empty() {
@@ -119,12 +121,12 @@ impl Merger {
         Ok(())
     }
 
-    /// How many bytes have come out and were not taken.
+    /// Returns the number of output bytes that have not been taken.
     pub(crate) fn made(&self) -> usize {
         self.out.len()
     }
 
-    /// What has come out so far.
+    /// Removes and returns the output so far.
     pub(crate) fn take(&mut self) -> Vec<u8> {
         let room = self.out.capacity();
         std::mem::replace(&mut self.out, Vec::with_capacity(room))
@@ -160,7 +162,6 @@ fn put_name(header: &mut [u8], name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Writes the checksum.
 fn seal(header: &mut [u8]) {
     header[148..156].fill(b' ');
     let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
@@ -172,7 +173,7 @@ fn text(field: &[u8]) -> String {
     String::from_utf8_lossy(&field[..end]).into_owned()
 }
 
-/// Octal digits, or, where the highest bit is set, a binary number.
+/// Parses a numeric tar field: octal digits or, if the highest bit is set, a big-endian binary number.
 fn number(field: &[u8]) -> Option<u64> {
     let (first, rest) = field.split_first()?;
     if first & 0x80 != 0 {

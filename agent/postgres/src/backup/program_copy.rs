@@ -1,5 +1,5 @@
-//! Copies servers older than 15 by `pg_basebackup`: they send each tablespace in a stream of its own, which
-//! [`crate::backup::base_backup_stream`] does not read.
+//! Backs up servers older than version 15 with `pg_basebackup`. They send each tablespace in a separate stream, which
+//! [`crate::backup::base_backup_stream`] does not support.
 
 use crate::{Instance, PgError};
 use agent_ports::ArchiveStream;
@@ -9,19 +9,15 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdout};
 use tokio::task::JoinHandle;
 
-/// Bytes that are read at once.
 const PIECE: usize = 256 << 10;
-/// How much of what the program says is kept, in lines.
+/// How many leading lines of standard error are kept.
 const SAID_LINES: usize = 8;
 /// The last message of `pg_basebackup` if a page checksum is incorrect.
 pub(super) const CHECKSUM_FAILURE: &str = "checksum error occurred";
 
 impl Instance {
-    /// An archive of the data directory, which must have no tablespaces elsewhere. `kept` is dropped with it. Newer servers can be
-    /// copied in this way too; it takes longer.
-    ///
-    /// # Errors
-    /// The program does not start.
+    /// Streams an archive of the data directory, which must have no external tablespaces. `kept` is dropped with the
+    /// stream. This also works for newer servers, but is slower.
     pub fn copy_by_program<K: Send + 'static>(
         &self,
         max_rate_kb: Option<u32>,
@@ -68,7 +64,7 @@ impl Instance {
         let said = tokio::spawn(async move {
             let (mut errors, mut lines) = (BufReader::new(errors).lines(), Vec::new());
             while let Ok(Some(line)) = errors.next_line().await {
-                // The first lines and the last one.
+                // Keep the first lines and the last one.
                 lines.truncate(SAID_LINES);
                 lines.push(line);
             }
@@ -106,7 +102,7 @@ impl<K: Send> ArchiveStream for ProgramCopy<K> {
             }
             let said = OptionFuture::from(self.said.take()).await;
             let mut said = said.and_then(Result::ok).unwrap_or_default();
-            // It reports checksum failures after it has written the complete archive.
+            // `pg_basebackup` reports checksum failures after it has written the complete archive.
             if said.last().is_some_and(|line| line.contains(CHECKSUM_FAILURE)) {
                 said.retain(|line| !line.starts_with("NOTICE"));
                 self.checksum_failures = said;

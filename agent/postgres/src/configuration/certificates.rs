@@ -1,6 +1,6 @@
-//! The server's certificate where people have set none, and the authorities by which others' are examined.
+//! The server certificate that is used unless the operator has set one, and the CAs that verify other servers.
 //!
-//! They lie beside the data directory: a copy, a rewind or a backup of that takes no key along.
+//! The files are stored next to the data directory, so that no copy, rewind or backup includes the private key.
 
 use crate::configuration::owned_settings::Owned;
 use crate::{Credentials, Instance, InstanceConfig, PgError, data_directory::durable_file};
@@ -12,14 +12,14 @@ use std::sync::{Mutex, PoisonError};
 use trust::ServerCertificate;
 
 const FOLDER: &str = ".tls";
-/// What says that people have settled it themselves.
+/// If the operator sets any of these, the agent does not configure TLS.
 const THEIRS: [&str; 3] = ["ssl", "ssl_cert_file", "ssl_key_file"];
-/// The certificate that Debian's packages put into each new server; it proves nothing to anybody.
+/// The self-signed certificate that Debian's packages configure for every new server. It authenticates nothing.
 const SNAKEOIL: &str = "ssl-cert-snakeoil";
 const WHY: &str =
     "server certificates are derived from the cluster secret; set ssl or ssl_cert_file to override this";
 
-/// Leaves out what nobody has chosen.
+/// Removes the TLS settings if they refer to Debian's default certificate, which the operator did not choose.
 pub(crate) fn without_snakeoil(said: &mut BTreeMap<String, String>) {
     if said
         .get("ssl_cert_file")
@@ -29,7 +29,7 @@ pub(crate) fn without_snakeoil(said: &mut BTreeMap<String, String>) {
     }
 }
 
-/// What this server shows, and by what it knows others.
+/// The server's certificate and the verifier for other servers, if the cluster has a secret.
 #[derive(Default)]
 pub(crate) struct Certificates(Mutex<Option<Known>>);
 
@@ -39,7 +39,7 @@ struct Known {
     tls: Tls,
 }
 
-/// The authorities' file, for libpq.
+/// Returns the path of the CA file, for libpq.
 pub(crate) fn authorities(config: &InstanceConfig) -> PathBuf {
     config.beside(FOLDER).join("root.crt")
 }
@@ -53,10 +53,11 @@ fn key(config: &InstanceConfig) -> PathBuf {
 }
 
 impl Instance {
-    /// Gives the server a certificate; in force with the next configuration that is written.
+    /// Sets the server certificate. It takes effect when the configuration is next written.
     ///
     /// # Errors
-    /// Its authorities cannot be used.
+    ///
+    /// Fails if its CA certificates are invalid.
     pub fn set_certificate(&self, own: Option<ServerCertificate>) -> Result<(), PgError> {
         let known = own.map(|own| {
             let tls = Tls::verifying(&own.authorities).map_err(|error| PgError::Setting {
@@ -79,11 +80,12 @@ impl Instance {
         known.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// True if a file has changed.
+    /// Writes the certificate files, or removes them if there is no certificate. Returns whether a file was written
+    /// with new contents.
     pub(crate) fn write_certificates(&self) -> Result<bool, PgError> {
         let config = self.config();
         let Some(Known { own, .. }) = self.known() else {
-            // Without a secret it believes what servers say, as long as others are without one, too.
+            // Without a secret, the node verifies no other server.
             for file in [authorities(config), chain(config), key(config)] {
                 durable_file::remove(&file)?;
             }
@@ -91,13 +93,14 @@ impl Instance {
         };
         durable_file::ensure_dir(&config.beside(FOLDER), 0o755)?;
         let mut changed = durable_file::replace(&authorities(config), own.authorities, 0o644)?;
-        // The key first: a server that reads in between keeps what it has, since they do not fit.
+        // Write the key first. A server that reloads in between keeps its current certificate, because the files do not
+        // match.
         changed |= durable_file::replace(&key(config), own.key, 0o600)?;
         changed |= durable_file::replace(&chain(config), own.chain, 0o644)?;
         Ok(changed)
     }
 
-    /// The settings that put it into force, unless people have `said` something else.
+    /// Returns the settings that enable the certificate, unless the operator's settings in `said` configure TLS.
     pub(crate) fn settings_of_the_certificate(&self, said: &BTreeMap<String, String>) -> Vec<Owned> {
         let theirs = THEIRS.iter().any(|name| said.contains_key(*name));
         if theirs || self.known().is_none() {
@@ -116,25 +119,25 @@ impl Instance {
         ]
     }
 
-    /// Whether a server with this `ssl_cert_file` in force shows the cluster's certificate.
+    /// Returns whether a server with this effective `ssl_cert_file` presents the cluster's certificate.
     pub(crate) fn is_certified(&self, file: Option<&str>) -> bool {
         file.is_some_and(|file| chain(self.config()) == Path::new(file))
     }
 
-    /// By what another server is examined that has to show who it is; `None` where this agent has no secret yet.
+    /// Returns the TLS verifier for `server`. `None` if it has no cluster certificate, or this agent has no secret.
     pub(crate) fn tls_to(&self, server: &Upstream) -> Option<Tls> {
         self.known().filter(|_| server.certified).map(|known| known.tls)
     }
 }
 
-/// What a connection string says about it, for whoever is to stream or copy from `server`.
+/// Returns the TLS and session options for a connection that streams or copies from `server`.
 pub(crate) fn conninfo_pairs(
     config: &InstanceConfig,
     credentials: &Credentials,
     server: &Upstream,
 ) -> Vec<(String, String)> {
     if server.outside {
-        // Its standbys may follow this very cluster one day.
+        // Require the source cluster's primary, because its standbys may one day follow this cluster.
         let writes = ("target_session_attrs".to_owned(), "read-write".to_owned());
         return credentials.outside.clone().into_iter().chain([writes]).collect();
     }

@@ -1,4 +1,5 @@
-//! What the server's own programs say of the operator's settings and access rules, before any server reads them.
+//! Validates the operator's parameters and `pg_hba.conf` entries with the PostgreSQL binaries, before any server loads
+//! them.
 
 use crate::configuration::conf_text::quote_setting;
 use crate::configuration::config_errors::complaints;
@@ -13,11 +14,12 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// What a server of this configuration would refuse of `parameters` and `hba`, each in a sentence. They are tried in a folder of their
-/// own; nothing of the node is touched.
+/// Returns a message for each entry of `parameters` and `hba` that PostgreSQL would reject. They are tested in a
+/// temporary directory.
 ///
 /// # Errors
-/// When there are no fitting programs, or they cannot be run.
+///
+/// Fails if no suitable binaries are found or they cannot be run.
 pub fn refused_settings(config: &InstanceConfig) -> Result<Vec<String>, PgError> {
     config.check()?;
     let account = Account::resolve(config)?;
@@ -32,10 +34,8 @@ pub fn refused_settings(config: &InstanceConfig) -> Result<Vec<String>, PgError>
 }
 
 impl Instance {
-    /// What this server would refuse of the cluster's settings, or not let take effect, each in a sentence.
-    ///
-    /// # Errors
-    /// When the server's programs cannot be run.
+    /// Returns a message for each of the cluster-wide `settings` that this server would reject or the agent would
+    /// override.
     pub fn refuses(&self, settings: &ServerSettings) -> Result<Vec<String>, PgError> {
         let config = InstanceConfig {
             parameters: settings.parameters.clone(),
@@ -58,7 +58,8 @@ impl Instance {
             &credentials,
             self.major(),
         );
-        // Where there is no archive of the agent's, the operator's command is in force whenever the server follows another one.
+        // If the agent does not manage archiving, the operator's `restore_command` applies whenever the server has an
+        // upstream.
         let ours = ours
             .into_iter()
             .filter(|ours| ours.name != "restore_command" || config.wal_commands.is_some());
@@ -93,7 +94,7 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        // What is left of it is a few files of no value.
+        // A failure only leaves a few temporary files behind.
         let _ = os_account::managed::remove_dir_all(&self.0);
     }
 }
@@ -108,7 +109,7 @@ fn refused_parameters(
     let postgres = binaries.program("postgres");
     let mut left = config.parameters.clone();
     let mut refused = Vec::new();
-    // It tells wrong values only once it knows all names.
+    // PostgreSQL reports invalid values only once all names are valid, so repeat without the rejected parameters.
     loop {
         let lines: String = left
             .iter()
@@ -137,7 +138,8 @@ fn refused_parameters(
     }
 }
 
-/// A server's view of the lines shows what is wrong with them, and a server for a single user needs none of them itself.
+/// Finds invalid `pg_hba.conf` entries by querying `pg_hba_file_rules` in single-user mode, which needs no
+/// authentication.
 fn refused_rules(
     config: &InstanceConfig,
     binaries: &Binaries,
@@ -158,7 +160,7 @@ fn refused_rules(
     let mut server = account.command(&binaries.program("postgres"), |_| {});
     server.args(["--single", "-F", "-c", "lc_messages=C", "-c"]);
     server.arg(format!("hba_file={}", rules.display()));
-    // One that has a type was taken, and is only warned of.
+    // A row with a type was accepted, and its error is only a warning.
     let asked = "SELECT line_number || ' ' || error AS refused FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL\n";
     let said = run(server.arg("-D").arg(&data).arg("template1"), asked)?;
     // 	 1: refused = "3 invalid connection type "hots""	(typeid = 25, ...)
@@ -185,7 +187,7 @@ fn run(command: &mut Command, input: &str) -> Result<String, PgError> {
         .stderr(Stdio::piped());
     let mut child = command.spawn().map_err(failed)?;
     if let Some(mut stdin) = child.stdin.take() {
-        // One that has failed reads no more; its status says so.
+        // A program that has failed stops reading. Its exit status reports the failure.
         let _ = stdin.write_all(input.as_bytes());
     }
     let output = child.wait_with_output().map_err(failed)?;

@@ -1,4 +1,5 @@
-//! The agent's include file `pgctl.conf`, and its place as the last word in `postgresql.conf`.
+//! Writes the agent's include file, `pgctl.conf`, and keeps it as the last line of `postgresql.conf` so that its
+//! settings take precedence.
 
 use crate::configuration::certificates::without_snakeoil;
 use crate::configuration::conf_text::{parse_setting, parse_settings, quote_setting};
@@ -14,16 +15,16 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 pub(crate) const INCLUDE_FILE: &str = "pgctl.conf";
-/// Says by itself whether clients are let in.
+/// Contains only the setting that shows whether clients are accepted.
 pub(crate) const CLIENTS_FILE: &str = "pgctl.clients.conf";
 const INCLUDE_LINE: &str =
     "include 'pgctl.conf' # must stay the last line: the agent's settings have the last word";
-/// Configuration is for its owner alone.
+/// Only the owner may access configuration files.
 const MODE: u32 = 0o600;
 
 impl Instance {
-    /// Which settings of the operator's, from the agent's configuration or set by ALTER SYSTEM, do not take effect, and
-    /// why. Depends on the last configuration that was written; empty before the first.
+    /// Returns the operator's settings, from pgctl's configuration or `ALTER SYSTEM`, that the agent overrides. Empty
+    /// until a configuration has been written.
     #[must_use]
     pub fn overridden(&self) -> Vec<Overridden> {
         let Some(conf) = self.last_conf() else {
@@ -33,14 +34,16 @@ impl Instance {
         let said = self.said(&conf);
         let operators = self.operators(&conf).parameters;
         let mut all = Vec::new();
-        // The operator's restore_command is in force whenever the server follows another one.
+        // If the agent does not manage archiving, the operator's `restore_command` applies whenever the server has an
+        // upstream.
         let lent = |name: &str| name == "restore_command" && self.config().wal_commands.is_none();
         for ours in self
             .owned_settings(&conf)
             .into_iter()
             .filter(|ours| !lent(ours.name) && !ours.yields_on_primary())
         {
-            // Of what existed before the agent came, only what is really otherwise is worth a word.
+            // A raised minimum is reported only if the setting comes from pgctl's configuration, not from the server's
+            // existing files.
             let wanted = said
                 .get(ours.name)
                 .filter(|_| operators.contains_key(ours.name) || !ours.is_a_floor());
@@ -61,7 +64,8 @@ impl Instance {
         all
     }
 
-    /// What people have set without effect, in words: the agent's own settings win over some, and PostgreSQL refuses others.
+    /// Describes the operator's settings that have no effect, because the agent overrides them or PostgreSQL rejects
+    /// them.
     fn without_effect(&self) -> Vec<String> {
         let overridden = self.overridden().into_iter().map(|one| {
             format!(
@@ -82,15 +86,15 @@ impl Instance {
             .collect()
     }
 
-    /// Writes everything that the server reads at a start or a reload; true if its settings have changed.
+    /// Durably writes every file that the server reads at a start or reload. Returns whether its settings changed.
     pub(crate) fn write_configuration(&self, conf: &ServerConf) -> Result<bool, PgError> {
         let changed = self.put_configuration(conf)?;
         self.flush_configuration()?;
         Ok(changed)
     }
 
-    /// The same for a server that runs, which need not wait for the disk: what changes with every primary, and is written anew at each
-    /// start, is safe there after [`flush_configuration`](Instance::flush_configuration).
+    /// Like [`Instance::write_configuration`], but does not fsync the files that change with every primary and are
+    /// rewritten at each start. [`flush_configuration`](Instance::flush_configuration) does that.
     pub(crate) fn put_configuration(&self, conf: &ServerConf) -> Result<bool, PgError> {
         let data_dir = &self.config().data_dir;
         crate::configuration::hba_repair::restore_ownership(data_dir);
@@ -106,7 +110,8 @@ impl Instance {
         changed |= self.write_door(conf)?;
         changed |= self.write_access_rules(conf)?;
         if !data_dir.join(INCLUDE_FILE).exists() {
-            // A server that somebody else has started: with this reload our settings take the place of theirs.
+            // The agent did not start this server. Remove `ALTER SYSTEM` values so that the agent's settings apply at
+            // this reload.
             self.clean_auto_conf(conf)?;
         }
         let text = self.render(conf);
@@ -117,7 +122,7 @@ impl Instance {
         Ok(changed)
     }
 
-    /// Makes the agent's include file the last line of `postgresql.conf`; true if it was not.
+    /// Makes the agent's include line the last line of `postgresql.conf`. Returns whether the file changed.
     pub(crate) fn write_include_line(&self) -> Result<bool, PgError> {
         let main = self.config().data_dir.join("postgresql.conf");
         let content = os_account::read(&main).map_err(PgError::file("read", &main))?;
@@ -133,7 +138,7 @@ impl Instance {
         durable_file::sync_parent(&include)
     }
 
-    /// Remembers for the next looks which settings of people's have no effect.
+    /// Caches which of the operator's settings have no effect, for later observations.
     pub(crate) fn look_at_effects(&self) {
         let control = self.control_data().ok().flatten();
         self.memory().set_limits(control.map(|control| control.limits));
@@ -147,7 +152,8 @@ impl Instance {
             .set_without_effect(self.without_effect(), names.unwrap_or_default());
     }
 
-    /// What people have set: in the server's own files, for the cluster, and in the node's file, which has the last word.
+    /// Returns the operator's settings. In ascending precedence, they come from the server's own files, the
+    /// cluster-wide settings and `node.toml`.
     pub(crate) fn said(&self, conf: &ServerConf) -> BTreeMap<String, String> {
         let data_dir = &self.config().data_dir;
         let ours = [data_dir.join(INCLUDE_FILE), data_dir.join(CLIENTS_FILE)];
@@ -161,9 +167,11 @@ impl Instance {
         said
     }
 
-    /// Takes the lines of owned settings out of `postgresql.auto.conf`, which is read after `postgresql.conf` and would
-    /// win. Only while no server runs, since ALTER SYSTEM rewrites that file, or before it has ever read ours. What counts of them moves
-    /// to `postgresql.conf`.
+    /// Removes managed settings from `postgresql.auto.conf`, which is read last and would override them. Those in
+    /// [`RESPECTED`] move to `postgresql.conf`.
+    ///
+    /// `ALTER SYSTEM` also rewrites that file, so call this only while no server runs, or before the server has first
+    /// read the agent's settings.
     pub(crate) fn clean_auto_conf(&self, conf: &ServerConf) -> Result<(), PgError> {
         let path = self.config().data_dir.join("postgresql.auto.conf");
         let Ok(content) = os_account::read(&path) else {
@@ -172,7 +180,7 @@ impl Instance {
         self.take_configuration_over()?;
         let ours = self.owned_settings(conf);
         let stays = |name: &str| {
-            // A copy that was restored has the target of its recovery there, which it has passed.
+            // A restored copy may have a recovery target here, which it has already passed.
             let is_ours = ours.iter().any(|owned| owned.name == name) || RESPECTED.contains(&name);
             !name.starts_with("recovery_target") && !is_ours
         };
@@ -257,8 +265,8 @@ impl Instance {
         text
     }
 
-    /// One line for the walreceiver; empty without an upstream, so that no new connection can be authenticated by a
-    /// walreceiver that was started with an older configuration.
+    /// Returns the password file for the WAL receiver. It is empty without an upstream, so that a WAL receiver with an
+    /// older configuration cannot log in again.
     fn passfile_content(&self, conf: &ServerConf) -> String {
         if conf.upstream.is_none() {
             return String::new();
@@ -272,7 +280,8 @@ impl Instance {
         )
     }
 
-    /// Whether clients are let in, in two small files that other files name. Both are written at each start: nobody waits for the disk.
+    /// Writes the two small included files that decide whether clients are accepted. They are not fsynced, because they
+    /// are rewritten at each start.
     pub(crate) fn write_door(&self, conf: &ServerConf) -> Result<bool, PgError> {
         let data_dir = &self.config().data_dir;
         let setting = format!("{CLIENTS} = '{}'\n", clients(conf));
@@ -291,7 +300,7 @@ impl Instance {
         let rollout = self.config().rollout_role.as_deref();
         let superuser = &self.config().superuser;
         let operators = self.operators(conf);
-        // Only a standby is read-only whatever the role does.
+        // Allow the preview role only on a standby, which is read-only whatever the role does.
         let old = self
             .old_server()
             .filter(|_| conf.refuse_clients && conf.upstream.is_some());
@@ -335,7 +344,7 @@ fn settings_in(path: &Path) -> BTreeMap<String, String> {
     parse_settings(&String::from_utf8_lossy(&content))
 }
 
-/// Those lines of a file that `stays` keeps, byte by byte: comments may be in any encoding.
+/// Returns the lines for which `stays` is true. Their bytes are preserved, because comments may be in any encoding.
 fn with_lines(content: &[u8], stays: impl Fn(&str) -> bool) -> Vec<u8> {
     let mut kept = Vec::with_capacity(content.len());
     for line in content.split_inclusive(|byte| *byte == b'\n') {
@@ -349,7 +358,7 @@ fn with_lines(content: &[u8], stays: impl Fn(&str) -> bool) -> Vec<u8> {
     kept
 }
 
-/// `content` with our include line at its very end and nowhere else.
+/// Returns `content` with the agent's include line at the end and nowhere else.
 pub(crate) fn with_include_last(content: &[u8]) -> Vec<u8> {
     let ours = |line: &str| {
         parse_setting(line).is_some_and(|(name, value)| name == "include" && value == INCLUDE_FILE)
@@ -360,19 +369,19 @@ pub(crate) fn with_include_last(content: &[u8]) -> Vec<u8> {
     text
 }
 
-/// A line that sets something.
+/// A line of a configuration file that sets a parameter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SettingLine {
     pub file: PathBuf,
-    /// Counted from 1.
+    /// The line number, starting at 1.
     pub number: usize,
-    /// In lower case.
+    /// The parameter name, in lowercase.
     pub name: String,
     pub value: String,
 }
 
-/// What the server reads for the file `main`, in its order: of several lines with one name the last one counts. Includes are
-/// followed ten deep, as PostgreSQL does.
+/// Returns the settings in `main` and its includes, in the order in which the server reads them. The last line for a
+/// name wins. Like PostgreSQL, this follows includes ten levels deep.
 pub(crate) fn setting_lines(main: &Path) -> Vec<SettingLine> {
     fn follow(file: &Path, depth: usize, lines: &mut Vec<SettingLine>) {
         let content = os_account::read(file).unwrap_or_default();
@@ -435,7 +444,7 @@ mod tests {
 
     #[test]
     fn includes_are_followed_as_the_server_does() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let put = |name: &str, text: &str| std::fs::write(folder.path().join(name), text).expect("writable");
         std::fs::create_dir(folder.path().join("conf.d")).expect("a folder");
         put(

@@ -1,15 +1,16 @@
-//! The grammar of PostgreSQL's own text files: settings, connection strings, SQL literals.
+//! Parses and formats PostgreSQL's configuration lines and connection strings.
 
 pub use pg_quote::{identifier as quote_name, literal as sql_literal, setting as quote_setting};
 use std::collections::BTreeMap;
 
-/// The settings in a file of the form of `postgresql.conf`: name (in lower case) to value, the last line winning as it
-/// does in the server. Include directives are not followed.
+/// Parses a file in the format of `postgresql.conf` into lowercase names and values. As in the server, the last line
+/// for a name wins. Includes are not followed.
 pub fn parse_settings(content: &str) -> BTreeMap<String, String> {
     content.lines().filter_map(parse_setting).collect()
 }
 
-/// One line `name = value`, `name value` or `name = 'it''s' # comment`; `None` for blank lines and comments.
+/// Parses one line, such as `name = value`, `name value` or `name = 'it''s' # comment`. Returns `None` for blank lines
+/// and comments.
 pub fn parse_setting(line: &str) -> Option<(String, String)> {
     let line = line.trim_start();
     let end = line.find(|c: char| !(c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '$' | '-')))?;
@@ -29,8 +30,7 @@ pub fn parse_setting(line: &str) -> Option<(String, String)> {
     Some((name.to_ascii_lowercase(), value))
 }
 
-/// Reads up to the closing quote; a doubled quote and a backslash stand for the character itself, except where the
-/// backslash begins one of the server's escapes.
+/// Reads a quoted value up to its closing quote, resolving doubled quotes and backslash escapes.
 fn unquote(text: &str) -> String {
     let mut value = String::new();
     let mut rest = text.chars();
@@ -45,7 +45,7 @@ fn unquote(text: &str) -> String {
     value
 }
 
-/// What is meant by a backslash and that which follows it.
+/// Consumes the escape sequence after a backslash, and returns the character that it represents.
 fn escaped(rest: &mut std::str::Chars<'_>) -> Option<char> {
     let digits = rest
         .as_str()
@@ -71,7 +71,7 @@ fn escaped(rest: &mut std::str::Chars<'_>) -> Option<char> {
     })
 }
 
-/// A libpq connection string of these keywords.
+/// Formats a libpq connection string.
 pub fn write_conninfo(pairs: &[(&str, &str)]) -> String {
     let written: Vec<String> = pairs
         .iter()
@@ -80,7 +80,7 @@ pub fn write_conninfo(pairs: &[(&str, &str)]) -> String {
     written.join(" ")
 }
 
-/// The keywords of a libpq connection string of the `key=value` form; empty where it has another form.
+/// Parses a libpq connection string in `key=value` form. The URI form is not supported.
 pub fn parse_conninfo(text: &str) -> BTreeMap<String, String> {
     let mut pairs = BTreeMap::new();
     let mut rest = text.trim_start();
@@ -93,7 +93,7 @@ pub fn parse_conninfo(text: &str) -> BTreeMap<String, String> {
     pairs
 }
 
-/// The value at the start of `text` and how many bytes it takes up there.
+/// Returns the value at the start of `text`, and the number of bytes that it occupies.
 fn conninfo_value(text: &str) -> (String, usize) {
     let quoted = text.starts_with('\'');
     let mut value = String::new();
@@ -166,7 +166,7 @@ mod tests {
         assert_eq!(parse_setting(line).expect("a setting").1, "x\ty\u{41}\u{1}\\zq");
     }
 
-    /// A text that a server can hold: without the character zero.
+    /// Generates any text without NUL, which PostgreSQL cannot store.
     fn value() -> impl Strategy<Value = String> {
         mangled::any_text(0..40).prop_map(|text| text.replace('\0', ""))
     }

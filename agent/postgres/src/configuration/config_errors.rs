@@ -1,19 +1,20 @@
-//! What the server's own program says against a configuration, in its messages of the C locale.
+//! Parses the errors that `postgres` prints for an invalid configuration, in the C locale.
 
 use std::path::PathBuf;
 
-/// One thing that the server refuses.
+/// One configuration error that the server reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Complaint {
-    /// The setting that it is about, as the server names it.
+    /// The parameter concerned, as the server spells it.
     pub setting: Option<String>,
-    /// File and line, where the server says so. Of a wrong value it does not: that is the last line which sets it.
+    /// The file and line, if the server reports them. It does not for an invalid value, which is on the last line that
+    /// sets the parameter.
     pub place: Option<(PathBuf, usize)>,
     /// The message, with its detail and hint.
     pub why: String,
 }
 
-/// The complaints in the output of `postgres`, written without a prefix. The last line, which only counts them, is none.
+/// Parses the output of `postgres`, which must have no log line prefix. The final summary line is ignored.
 pub fn complaints(output: &str) -> Vec<Complaint> {
     let mut found: Vec<Complaint> = Vec::new();
     for line in output.lines() {
@@ -74,7 +75,7 @@ fn of(text: &str) -> Complaint {
     }
 }
 
-/// What stands between the first two quotes.
+/// Returns the text between the first two double quotes.
 fn quoted(text: &str) -> Option<&str> {
     text.split('"').nth(1)
 }

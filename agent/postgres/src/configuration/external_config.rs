@@ -1,6 +1,7 @@
-//! A database that exists already and is configured elsewhere: Debian's packages keep `postgresql.conf`, `pg_hba.conf` and
-//! `pg_ident.conf` in `/etc/postgresql/VERSION/NAME`. The agent needs them in the data directory, which is copied as a whole to
-//! other nodes.
+//! Imports a configuration that is stored outside the data directory.
+//!
+//! Debian's packages keep `postgresql.conf`, `pg_hba.conf` and `pg_ident.conf` in `/etc/postgresql/VERSION/NAME`. The
+//! agent needs them in the data directory, which is copied as a whole to other nodes.
 
 use crate::configuration::conf::{CLIENTS_FILE, INCLUDE_FILE, SettingLine, setting_lines};
 use crate::configuration::conf_text::quote_setting;
@@ -11,7 +12,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 const FOLDER: &str = "/etc/postgresql";
-/// What is about the old place, and not about the server.
+/// Parameters that refer to the old location, and are not imported.
 const LEFT_OUT: [&str; 5] = [
     "data_directory",
     "hba_file",
@@ -22,10 +23,11 @@ const LEFT_OUT: [&str; 5] = [
 const MODE: u32 = 0o600;
 
 impl Instance {
-    /// Writes the configuration files of a data directory that has none, as they are elsewhere. Those stay as they are.
+    /// Copies the external configuration into a data directory that has none. The original files are not changed.
     ///
     /// # Errors
-    /// When none is found that names this data directory, or a file cannot be read or written.
+    ///
+    /// Fails if no configuration refers to this data directory, or on an I/O error.
     pub(crate) fn take_configuration_over(&self) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         let main = data_dir.join("postgresql.conf");
@@ -55,10 +57,8 @@ impl Instance {
         Ok(())
     }
 
-    /// Gives a new data directory what people have configured in this one. What its server refuses is put out of force when it starts.
-    ///
-    /// # Errors
-    /// When a file cannot be read or written.
+    /// Copies the operator's configuration to the data directory `new`. Settings that its server rejects are disabled
+    /// when it starts.
     pub(crate) fn hand_configuration_on(&self, new: &Path) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         let main = data_dir.join("postgresql.conf");
@@ -75,11 +75,11 @@ impl Instance {
         Ok(())
     }
 
-    /// Why the server that runs on this data directory is not the agent's to use: it was started with a configuration that lies
-    /// elsewhere, and reads nothing of what the agent writes.
+    /// Returns an explanation if the running server was started with an external configuration. Such a server reads
+    /// nothing that the agent writes, so it cannot be managed.
     pub(crate) fn served_by_another(&self) -> Option<String> {
         let there = |name: &str| self.config().data_dir.join(name).exists();
-        // Where nothing is left, its server was ours and lost its files.
+        // Without `PG_VERSION`, the server is the agent's own and has lost its files.
         if there("postgresql.conf") || !there("PG_VERSION") {
             return None;
         }
@@ -94,7 +94,7 @@ impl Instance {
     }
 }
 
-/// The text of a `postgresql.conf` with what was set in another one.
+/// Formats a `postgresql.conf` with the settings that were read from `from`.
 pub(crate) fn taken_over(from: &Path, settings: &BTreeMap<String, String>) -> String {
     let kept = settings
         .iter()
@@ -108,7 +108,7 @@ pub(crate) fn taken_over(from: &Path, settings: &BTreeMap<String, String>) -> St
     )
 }
 
-/// What a configuration file sets, with those that it includes, but for the agent's own.
+/// Returns the settings of a configuration file and its includes, except those in the agent's files.
 fn settings_in(main: &Path) -> BTreeMap<String, String> {
     let lines = setting_lines(main).into_iter();
     lines
@@ -121,7 +121,8 @@ fn settings_in(main: &Path) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// The same for a file in a data directory, with paths into that directory made relative, so that a copy does not need it.
+/// Like [`settings_in`], for a file in a data directory. Paths into that directory are made relative, so that a copy
+/// does not depend on it.
 pub(crate) fn portable_settings(main: &Path) -> BTreeMap<String, String> {
     let prefix = format!("{}/", main.parent().unwrap_or(main).display());
     let mut settings = settings_in(main);
@@ -136,7 +137,7 @@ pub(crate) fn portable_settings(main: &Path) -> BTreeMap<String, String> {
     settings
 }
 
-/// The configuration below `folder` that names `data_dir`, and what it sets.
+/// Finds the configuration under `folder` that refers to `data_dir`. Returns its path and settings.
 fn configuration_of(data_dir: &Path, folder: &Path) -> Option<(PathBuf, BTreeMap<String, String>)> {
     let folders = |path: &Path| {
         let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
@@ -159,7 +160,7 @@ mod tests {
 
     #[test]
     fn the_configuration_that_names_the_data_directory_is_found_with_its_includes() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let path = |name: &str| folder.path().join(name);
         for name in ["etc/13/main", "etc/15/main/conf.d", "data", "other"] {
             std::fs::create_dir_all(path(name)).expect("a folder");

@@ -1,4 +1,5 @@
-//! Who may connect: our block at the head of `pg_hba.conf` and `pg_ident.conf`, and nothing else of them.
+//! Maintains the agent's block at the start of `pg_hba.conf` and `pg_ident.conf`. The rest of these files is not
+//! changed.
 
 use crate::Credentials;
 use crate::configuration::conf_text::quote_name;
@@ -8,21 +9,21 @@ use std::fmt::Write;
 const BEGIN: &str =
     "# >>> pgctl-agent: this block is rewritten by the agent; lines after it are the operator's";
 const END: &str = "# <<< pgctl-agent";
-/// The superuser of a database that the agent makes, and the one that it connects as unless it is told another.
+/// The superuser that `initdb` creates, and the default role that the agent connects as.
 pub const SUPERUSER: &str = "postgres";
 
-/// The role that two clusters use with each other while one takes the other's place; it exists no longer than that.
+/// The role with which the two clusters of a major upgrade connect to each other. It exists only during the upgrade.
 pub const UPGRADE_ROLE: &str = "pgctl_upgrade";
-/// Lists the databases that no client is let into. It lies beside `pg_hba.conf`, which names it: clients are kept out and let in without a
-/// change of that file, whose every change has to wait for the disk.
+/// The file that lists the databases in which clients are rejected. `pg_hba.conf` refers to it, so clients can be
+/// rejected and accepted without changing that file, which needs an fsync.
 pub const REFUSED_FILE: &str = "pgctl.refused";
 
-/// Ends the entry of the role that tries the new cluster of an upgrade.
+/// The comment at the end of the entry for an upgrade's preview role.
 pub const PREVIEW_MARK: &str = "# pgctl upgrade preview";
 
-/// What stands in it.
+/// Returns the contents of [`REFUSED_FILE`].
 pub fn refused(all: bool) -> &'static str {
-    // An empty file would make the rule a wrong one.
+    // An empty file would make the entry invalid.
     if all {
         "all, replication\n"
     } else {
@@ -30,9 +31,13 @@ pub fn refused(all: bool) -> &'static str {
     }
 }
 
-/// The lines for `pg_hba.conf`. The first match decides, so ours come first: nothing the operator writes can lock the
-/// agents out, nor let the replication role in without its password. `superuser`: whom the agent connects as, over the unix
-/// socket. `rollout`: the role that carries schema changes out. `preview`: a role that is exempt while clients are rejected.
+/// Returns the agent's block for `pg_hba.conf`.
+///
+/// The first matching entry applies, so the agent's entries precede `operator`. The operator can then neither lock the
+/// agents out, nor admit the replication role without its password.
+///
+/// `superuser` is the agent's role on the Unix socket, `rollout` executes schema changes, and `preview` is exempt while
+/// clients are rejected.
 pub fn rules(
     credentials: &Credentials,
     superuser: &str,
@@ -78,8 +83,8 @@ pub fn rules(
     block
 }
 
-/// The lines for `pg_ident.conf`: the server's user, the agent's and root are the agent, and whoever carries schema changes out; then the
-/// operator's.
+/// Returns the agent's block for `pg_ident.conf`. It maps root and the OS users of the server and the agent to the
+/// superuser and the rollout role. The operator's entries follow.
 pub fn identities(server_user: &str, superuser: &str, rollout: Option<&str>, operator: &[String]) -> String {
     let own = nix::unistd::User::from_uid(nix::unistd::Uid::effective())
         .ok()
@@ -103,7 +108,7 @@ pub fn identities(server_user: &str, superuser: &str, rollout: Option<&str>, ope
     own
 }
 
-/// A role as it stands in these files: in quotes, unless it is the usual one.
+/// Quotes a role name, unless it is the default superuser.
 fn role(name: &str) -> String {
     if name == SUPERUSER {
         name.to_owned()
@@ -112,7 +117,8 @@ fn role(name: &str) -> String {
     }
 }
 
-/// `content` with `block` between our marks at its head, and the rest as it was, byte by byte: comments may be in any encoding.
+/// Returns `content` with `block` at its start, between the agent's markers. The bytes of the rest are preserved,
+/// because comments may be in any encoding.
 pub fn with_block(content: &[u8], block: &str) -> Vec<u8> {
     let mut text = format!("{BEGIN}\n{block}{END}\n").into_bytes();
     text.extend(without_block(content));
@@ -146,7 +152,7 @@ pub fn begins_with_block(content: &[u8]) -> bool {
     first.any(|line| line == BEGIN.as_bytes()) && lines.next().is_some_and(|line| !line.starts_with(b"#"))
 }
 
-/// How many lines our block takes up at the head of a file.
+/// Returns the number of lines up to the end of the agent's block.
 pub fn lines_of_block(content: &[u8]) -> usize {
     let mut lines = content.split(|byte| *byte == b'\n');
     lines

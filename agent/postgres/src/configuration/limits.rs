@@ -1,5 +1,7 @@
-//! The settings that a standby must not have lower than its primary had: PostgreSQL does not start it then. They are raised on standbys
-//! first and lowered on the primary first, and lowered only by a start that is not a standby's.
+//! The parameters that must not be lower on a standby than on its primary, or PostgreSQL refuses to start it.
+//!
+//! They are raised on the standbys first, and lowered on the primary first. Only a start outside recovery records a
+//! lower value.
 
 use crate::data_directory::control_file::ControlData;
 use crate::processes::program::Program;
@@ -8,10 +10,10 @@ use agent_core::pg::ControlState;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// The fewest walsenders that a cluster of nine nodes with backups and a spare needs.
+/// The number of WAL senders that a cluster of nine nodes needs, with backups and a spare.
 pub(crate) const SENDERS_MIN: u32 = 16;
 
-/// One of them, with PostgreSQL's own default.
+/// One such parameter, with PostgreSQL's default and an accessor for its value in the control file.
 pub(crate) struct Limit {
     pub name: &'static str,
     default: u32,
@@ -47,7 +49,7 @@ const LIMITS: [Limit; 5] = [
 ];
 
 impl Limit {
-    /// What people want of it.
+    /// Returns the operator's value or the default, raised to the agent's minimum.
     fn wanted(&self, said: &BTreeMap<String, String>) -> u32 {
         let value = said.get(self.name).and_then(|value| value.trim().parse().ok());
         let least = if self.name == "max_wal_senders" {
@@ -59,7 +61,7 @@ impl Limit {
     }
 }
 
-/// Those of which people want less than the primary had, with what it had.
+/// Returns each parameter that the operator wants lower than in the control file, with the control file's value.
 pub(crate) fn lowered<'a>(
     said: &'a BTreeMap<String, String>,
     control: &'a ControlData,
@@ -72,7 +74,7 @@ pub(crate) fn lowered<'a>(
 }
 
 impl Instance {
-    /// Has a control file record these limits, by a start of the server for nobody.
+    /// Records the wanted limits in the control file, by running the server in single-user mode.
     pub(crate) async fn record_limits(
         &self,
         data_dir: &Path,
@@ -87,7 +89,7 @@ impl Instance {
         self.run(program.arg("template1"), |_| false).await.map(drop)
     }
 
-    /// Lowers what people have lowered, if this was a primary that was shut down cleanly.
+    /// Applies lowered limits, if the data directory is that of a cleanly shut down primary.
     pub(crate) async fn lower_limits(&self, conf: &ServerConf) -> Result<(), PgError> {
         let said = self.said(conf);
         let Some(control) = self.control_data()? else {

@@ -311,7 +311,7 @@ impl NodeFiles {
 }
 
 impl Instance {
-    /// Saves the node's files from `root`, which is the data directory or the place that it was moved to.
+    /// Saves the node's files from `root`, which is the data directory or the location that it was moved to.
     pub(crate) fn save_node_files(&self, root: &Path) -> Result<(), PgError> {
         // After an interrupted rewind, the directory may contain the source's files.
         if self.half_rewound() || !root.exists() {

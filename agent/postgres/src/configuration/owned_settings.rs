@@ -1,4 +1,5 @@
-//! The settings that safety rests on, with the reason for each: what an operator sets instead does not take effect.
+//! The PostgreSQL settings that the agent manages, each with its reason. An operator's value for one of them has no
+//! effect.
 
 use crate::configuration::certificates::conninfo_pairs;
 use crate::configuration::conf_text::write_conninfo;
@@ -9,7 +10,7 @@ use crate::{Credentials, InstanceConfig, ServerConf};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// One setting of ours.
+/// A setting that the agent manages, and the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owned {
     pub name: &'static str,
@@ -17,7 +18,8 @@ pub struct Owned {
     pub why: &'static str,
 }
 
-/// Of these what people have set counts, wherever they have: also in the server's own files, as a server has them that existed before.
+/// Parameters whose user value the agent takes into account wherever it is set, including the files of an adopted
+/// server.
 pub const RESPECTED: [&str; 21] = [
     "archive_timeout",
     "max_connections",
@@ -41,30 +43,33 @@ pub const RESPECTED: [&str; 21] = [
     "wal_receiver_timeout",
     "wal_retrieve_retry_interval",
 ];
-/// WAL to keep so that a rewind finds the last common checkpoint, MiB.
+/// The minimum WAL to keep, so that a rewind finds the last common checkpoint.
 const WAL_KEEP_MIB: u64 = 256;
-/// From this version on `restore_command` can be changed while the server runs.
+/// The first major version in which `restore_command` can be changed by a reload.
 pub const RELOADS_RESTORE_COMMAND: u32 = 14;
-/// From this version on standbys can keep the primary's logical slots (`sync_replication_slots`).
+/// The first major version whose standbys can synchronize logical slots (`sync_replication_slots`).
 pub const KEEPS_LOGICAL_SLOTS: u32 = 17;
-/// The database that they connect to for it.
+/// The database that slot synchronization connects to.
 pub const SLOTS_ARE_READ_IN: &str = "postgres";
 
 impl Owned {
-    /// The operator's value takes effect on the primary, where subscriptions use it.
+    /// Returns whether the operator's value applies on the primary, where subscriptions use it.
     pub fn yields_on_primary(&self) -> bool {
         matches!(self.name, "wal_receiver_timeout" | "wal_retrieve_retry_interval")
     }
 
-    /// It is more than people asked for, and does all that theirs would.
+    /// Returns whether the agent only raises this setting to a minimum, which also satisfies the operator's lower
+    /// value.
     pub fn is_a_floor(&self) -> bool {
         self.why == ROOM || self.name == "wal_keep_size"
     }
 }
 
-/// Of no effect by itself: a session that sees it works under the access rules that were written with it.
+/// A placeholder parameter with no effect. A session that sees its new value proves that the `pg_hba.conf` entries
+/// written with it are loaded.
 pub const CLIENTS: &str = "pgctl.clients";
-/// Has no effect on the server. Another site reads it to learn whether this cluster can promote a node automatically.
+/// A placeholder parameter with no effect. Another cluster reads it to learn whether this one can promote a node
+/// automatically.
 pub const STANDBY_CLUSTER: &str = "pgctl.standby_cluster";
 
 const IDENTITY: &str = "the agents use it to locate the server";
@@ -84,7 +89,7 @@ pub fn clients(conf: &ServerConf) -> &'static str {
     }
 }
 
-/// Every owned setting with its value, in the order in which it is written. `said`: what people want, which some of them respect.
+/// Returns every managed setting with its value, in file order. Some values depend on the operator's settings, `said`.
 pub fn owned(
     config: &InstanceConfig,
     said: &BTreeMap<String, String>,
@@ -302,8 +307,8 @@ pub fn owned(
             );
         }
         if major >= RELOADS_RESTORE_COMMAND {
-            // A server that follows nobody reads what is on its own disk, and nothing else: it is to be compared, or has
-            // pledged, or is to be promoted, and the archive must neither move nor delay it.
+            // A server without an upstream must read only its local WAL. It is being compared, has pledged or is about
+            // to be promoted, and the archive must neither advance nor delay it.
             own(
                 "restore_command",
                 match (&conf.recovery, &conf.upstream) {
@@ -316,7 +321,7 @@ pub fn owned(
             );
         }
     } else if major >= RELOADS_RESTORE_COMMAND && conf.upstream.is_none() && conf.recovery.is_none() {
-        // The operator's own is for standbys: a promotion must not wait for an archive that hangs.
+        // The operator's command is only for standbys with an upstream. A promotion must not wait for a hung archive.
         own("restore_command", String::new(), FOLLOWS_NOBODY);
     }
 
@@ -346,7 +351,8 @@ pub fn owned(
     all
 }
 
-/// While a standby has copies of logical slots, its primary has to keep the rows of the catalogs that their readers need.
+/// Returns the setting that a standby with logical slots needs, so that its primary keeps the catalog rows that
+/// decoding requires.
 pub fn needed_by_logical_slots() -> Owned {
     Owned {
         name: "hot_standby_feedback",
@@ -355,7 +361,7 @@ pub fn needed_by_logical_slots() -> Owned {
     }
 }
 
-/// Where the password of the replication role lies for the walreceiver.
+/// Returns the path of the WAL receiver's password file.
 pub fn passfile(config: &InstanceConfig) -> PathBuf {
     config.data_dir.join("pgctl.pass")
 }
@@ -393,7 +399,7 @@ fn primary_conninfo(
         ("options", &options),
     ];
     if major >= KEEPS_LOGICAL_SLOTS && !upstream.outside {
-        // Not for the WAL, but for whoever copies logical slots from there.
+        // Physical replication needs no database, but slot synchronization does.
         pairs.push(("dbname", SLOTS_ARE_READ_IN));
     }
     let rest = conninfo_pairs(config, credentials, upstream);
@@ -401,7 +407,7 @@ fn primary_conninfo(
     write_conninfo(&pairs)
 }
 
-/// Settings for the server's log, for those of which the operator says nothing anywhere.
+/// Returns the logging defaults, which apply to parameters that the operator has not set.
 pub fn log_defaults(config: &InstanceConfig) -> BTreeMap<&'static str, String> {
     let log_dir = config.beside(".log").display().to_string();
     let pairs = [
@@ -442,7 +448,7 @@ fn on_off(on: bool) -> String {
     if on { "on" } else { "off" }.to_owned()
 }
 
-/// A size with a unit, in MiB rounded down; a bare number is taken for MiB, as the settings asked about do.
+/// Parses a size into MiB, rounded down. A number without a unit is in MiB, as for the parameters concerned.
 fn size_in_mib(value: &str) -> Option<u64> {
     let digits = value
         .find(|c: char| !(c.is_ascii_digit() || c == '.'))
@@ -456,7 +462,7 @@ fn size_in_mib(value: &str) -> Option<u64> {
     };
     let (whole, fraction) = value[..digits].split_once('.').unwrap_or((&value[..digits], ""));
     let whole: u64 = whole.parse().ok()?;
-    // Three digits of it are as much as anybody gives.
+    // Three decimal places are enough.
     let thousandths: u64 = format!("{fraction:0<3}").get(..3)?.parse().ok()?;
     Some((whole.checked_mul(kib)? + thousandths * kib / 1_000) >> 10)
 }

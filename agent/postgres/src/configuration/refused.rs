@@ -1,9 +1,9 @@
-//! What people set and the server refuses: it is taken out of the server's way and told, and never keeps the agent's own
-//! settings from taking effect.
+//! Disables and reports the operator's settings that PostgreSQL rejects, so that they never block the agent's own
+//! settings.
 //!
-//! PostgreSQL reads its configuration as a whole. One unknown name makes it refuse a reload with all that was in it, and one
-//! wrong value or access rule makes it refuse to start. So where a reload or a start fails, the server's program
-//! is asked what it has against the configuration, and what it names is put out of force: it was not in force anyway.
+//! PostgreSQL reads its configuration as a whole. One unknown name makes it reject an entire reload, and one invalid
+//! value or `pg_hba.conf` entry prevents a start. So after a failed reload or start, `postgres` is run to list the
+//! errors, and those settings are disabled. They had no effect anyway.
 
 use crate::configuration::conf::{INCLUDE_FILE, setting_lines};
 use crate::configuration::config_errors::{Complaint, complaints};
@@ -16,12 +16,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// How often the program is asked: it finds wrong values only where it knows all names, and names only where the syntax is right.
+/// How many times the configuration is checked. PostgreSQL reports invalid values only once all names are valid, and
+/// names only once the syntax is.
 const ROUNDS: usize = 5;
-/// How the agent marks a line that it has put out of force.
+/// The comment prefix for a line that the agent has disabled.
 const MARK: &str = "# refused by PostgreSQL, and put out of force by pgctl-agent";
 
-/// What is out of force, and why. Of the agent's configuration it is kept in memory alone: its next start tries it again.
+/// The disabled settings and the reasons. Those from pgctl's configuration are remembered only in memory, so the next
+/// agent start retries them.
 #[derive(Default)]
 pub(crate) struct Refused {
     inner: Mutex<Inner>,
@@ -29,11 +31,11 @@ pub(crate) struct Refused {
 
 #[derive(Default)]
 struct Inner {
-    /// Of the operators' parameters, by name: the value that is refused, and why. Another value is tried.
+    /// The rejected value and the reason, by parameter name. A different value is tried again.
     parameters: BTreeMap<String, (String, String)>,
-    /// Of the operator's `hba`, by line.
+    /// The reason for each rejected `postgres.hba` entry.
     rules: BTreeMap<String, String>,
-    /// Of files, in words.
+    /// Descriptions of the lines that were commented out in files.
     lines: Vec<String>,
 }
 
@@ -54,7 +56,7 @@ impl Refused {
         self.lock().rules.contains_key(line)
     }
 
-    /// All of it, in words.
+    /// Returns a message for each rejected setting.
     pub(crate) fn told(&self) -> Vec<String> {
         let inner = self.lock();
         let parameters = inner
@@ -73,11 +75,7 @@ impl Refused {
 }
 
 impl Instance {
-    /// Puts out of force what the server's program refuses in the configuration as it lies on the disk. True if there was
-    /// anything.
-    ///
-    /// # Errors
-    /// When the program cannot be run, or a file cannot be written.
+    /// Disables the settings in the configuration files that PostgreSQL rejects. Returns whether there were any.
     pub(crate) fn put_refused_out_of_force(&self, conf: &ServerConf) -> Result<bool, PgError> {
         let mut any = false;
         for _ in 0..ROUNDS {
@@ -95,7 +93,7 @@ impl Instance {
         Ok(any)
     }
 
-    /// What the program says against the configuration. It reads it, and starts nothing.
+    /// Runs `postgres` to check the configuration, without starting a server.
     fn refusals(&self) -> Result<Vec<Complaint>, PgError> {
         let data_dir = &self.config().data_dir;
         let main = data_dir.join("postgresql.conf");
@@ -107,7 +105,8 @@ impl Instance {
         Ok(complaints(&said_of(command)?))
     }
 
-    /// False where it is not known whose setting it is, or it is the agent's own.
+    /// Disables the setting that `complaint` refers to. Returns false if it cannot be located, or is managed by the
+    /// agent.
     fn put_out_of_force(&self, complaint: &Complaint, conf: &ServerConf) -> Result<bool, PgError> {
         let ours = self.config().data_dir.join(INCLUDE_FILE);
         let place = complaint.place.clone().or_else(|| {
@@ -150,10 +149,10 @@ impl Instance {
         }
     }
 
-    /// Where the value of a setting comes from: of several lines the last one counts.
+    /// Returns the file and line from which a setting gets its value.
     fn last_line_that_sets(&self, setting: &str) -> Option<(PathBuf, usize)> {
         let data_dir = &self.config().data_dir;
-        // ALTER SYSTEM's file is read after all others.
+        // `postgresql.auto.conf` is read after all other files.
         let files = ["postgresql.conf", "postgresql.auto.conf"];
         let mut lines = files
             .into_iter()
@@ -162,7 +161,7 @@ impl Instance {
         Some((last.file, last.number))
     }
 
-    /// Makes a comment of a line that has no effect, so that it can still be read there.
+    /// Comments out a rejected line and adds the reason, so that the operator can still see it.
     fn comment_out(&self, file: &Path, number: usize, why: &str) -> Result<(), PgError> {
         let content = os_account::read(file).map_err(PgError::file("read", file))?;
         let mut lines: Vec<Vec<u8>> = content.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
@@ -190,7 +189,7 @@ impl Instance {
         Ok(())
     }
 
-    /// Puts an access rule out of force, wherever it was written. `included`: in that file, and not in `pg_hba.conf` itself.
+    /// Disables the `pg_hba.conf` entry on line `number`. If `included` is set, the line is in that file.
     pub(crate) fn refuse_rule(
         &self,
         included: Option<&Path>,
@@ -217,7 +216,7 @@ impl Instance {
         }
     }
 
-    /// After a start that failed: puts the access rules out of force that the server has named in its log.
+    /// After a failed start, disables the `pg_hba.conf` entries that the server log reports as invalid.
     pub(crate) fn refuse_rules_of_the_last_start(&self) -> Result<(), PgError> {
         if self.process().last_end().is_none() {
             return Ok(());
@@ -231,7 +230,7 @@ impl Instance {
     }
 }
 
-/// `why` a setting is refused, with the nearest name that the server knows. `postgres` is its program.
+/// Appends the most similar valid parameter name to the error `why`. `postgres` is a command for the server binary.
 pub(crate) fn nearest_setting(mut postgres: Command, setting: &str, why: &str) -> String {
     postgres.arg("--describe-config").stdin(Stdio::null());
     let output = postgres.output().map(|output| output.stdout).unwrap_or_default();
@@ -243,7 +242,7 @@ pub(crate) fn nearest_setting(mut postgres: Command, setting: &str, why: &str) -
     }
 }
 
-/// What `postgres` with these arguments says while it reads its configuration, which is all that it does.
+/// Runs `postgres` so that it only reads its configuration, and returns its standard error.
 pub(crate) fn said_of(mut command: Command) -> Result<String, PgError> {
     command
         .args([
@@ -265,8 +264,8 @@ pub(crate) fn said_of(mut command: Command) -> Result<String, PgError> {
     Ok(String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-/// The numbers of the lines of `file` for which the server did not start, in whatever language its log is, with the message before
-/// each. Without the last word, that the file could not be loaded, it was not for them.
+/// Finds the lines of `file` that prevented a start, each with its error message, in a log of any language. Returns
+/// nothing unless the log also reports that the file could not be loaded.
 fn refused_rules(log: &str, file: &str) -> Vec<(usize, String)> {
     let message = |line: &str| line.split_once(":  ").map(|(_, text)| text.to_owned());
     let number_in = |text: &str| {
@@ -274,12 +273,12 @@ fn refused_rules(log: &str, file: &str) -> Vec<(usize, String)> {
         rest.split(|c: char| !c.is_ascii_digit())
             .find_map(|digits| digits.parse().ok())
     };
-    // It names these where they cannot match, as without `ssl`, and takes the line all the same.
+    // The server warns about these entries if they cannot match, as without `ssl`, but still accepts them.
     let warns = |line: &&str| line.contains("hostssl") || line.contains("hostgssenc");
     let lines: Vec<&str> = log.lines().collect();
     let (mut found, mut failed) = (Vec::new(), false);
     for (at, line) in lines.iter().enumerate() {
-        // Some versions leave the folder out of their last word.
+        // Some versions omit the directory in the final message.
         let Some(text) = message(line).filter(|text| text.contains("pg_hba.conf")) else {
             continue;
         };

@@ -1,4 +1,4 @@
-//! Changing the configuration of a running server, and making sure that it is in force.
+//! Changes the configuration of a running server, and confirms that the change is in effect.
 
 use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::configuration::owned_settings::{CLIENTS, Owned, same_value};
@@ -14,16 +14,16 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// How long a server may take to put a reload into force.
+/// How long a server may take to apply a reload.
 const IN_FORCE_WITHIN: Duration = Duration::from_secs(5);
-/// How long a walsender gets to show that it has read the new configuration, before it is ended to come back with it.
+/// How long a WAL sender has to prove that it has reloaded. After that it is terminated, and its standby reconnects.
 const WALSENDERS_WITHIN: Duration = Duration::from_millis(300);
-/// When the server's program is asked what it has against the configuration: most reloads are done long before.
+/// How long to wait before checking the configuration for errors. Most reloads finish long before.
 const ASK_AFTER: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(2);
 const SQL_WITHIN: Duration = Duration::from_secs(5);
 const POSTMASTER_TIMEOUT: Duration = Duration::from_secs(30);
-/// The control session's backend and, in recovery, the startup process.
+/// Selects the processes that must reload first: the control session's backend and, in recovery, the startup process.
 const RELOAD_FIRST: &str = "SELECT pg_backend_pid() UNION ALL \
     SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' AND pg_is_in_recovery()";
 
@@ -39,13 +39,16 @@ const DYNAMIC: [&str; 7] = [
 ];
 
 impl Instance {
-    /// Writes the configuration if it differs, has the server read it, and returns once it is in force: seen by the control
-    /// session, and by every walsender where the synchronous set has changed. This needs no new login.
-    /// True if anything was changed. Without a server only the files are written.
+    /// Writes the configuration, reloads the server, and waits until the change is in effect. Returns whether anything
+    /// changed. Without a running server, it only writes the files.
+    ///
+    /// The change is in effect once the control session sees it and, if the synchronous set changed, every WAL sender
+    /// does. This needs no new login.
     ///
     /// # Errors
-    /// When it is not in force within a few seconds; the files are written and the server was told, so another call
-    /// can confirm it.
+    ///
+    /// Fails if that takes more than a few seconds. The files are written and the server is signaled, so another call
+    /// can confirm the change.
     pub async fn reconfigure(&self, conf: &ServerConf) -> Result<bool, PgError> {
         let Some(postmaster) = self.process().current() else {
             let conf = conf.clone();
@@ -99,7 +102,7 @@ impl Instance {
         Ok(true)
     }
 
-    /// Has the server read what is written. `known`: what it is known to have until then.
+    /// Reloads the server and confirms that `conf` is in effect. `known` is the previously confirmed configuration.
     async fn put_into_force(
         &self,
         conf: &ServerConf,
@@ -174,7 +177,7 @@ impl Instance {
         })?
     }
 
-    /// Waits until the control session has all dynamic settings as wanted.
+    /// Waits until the control session sees the wanted values of all dynamic settings.
     async fn wait_in_force(&self, conf: &ServerConf) -> Result<(), PgError> {
         let begun = Instant::now();
         let wanted: Vec<Owned> = self
@@ -255,7 +258,7 @@ impl Instance {
         Ok(differing.collect())
     }
 
-    /// Takes back what ALTER SYSTEM has set over an owned setting, which before version 17 cannot be forbidden.
+    /// Reverts `ALTER SYSTEM` changes to managed settings. They cannot be forbidden before version 17.
     async fn reset_altered(&self, altered: &[&Difference]) -> Result<(), PgError> {
         for difference in altered {
             tracing::warn!(
@@ -270,13 +273,14 @@ impl Instance {
         self.have_it_read()
     }
 
-    /// Has the server read its configuration files again, with whatever others than the agent have changed in them.
+    /// Reloads the configuration files, including changes made outside pgctl.
     ///
     /// # Errors
-    /// What it refuses there: it then goes on with what it had.
+    ///
+    /// Fails without reloading if the files contain errors.
     pub async fn read_configuration(&self) -> Result<(), PgError> {
         const DOING: &str = "read the configuration files";
-        // Both views read the files at the moment of the question. What waits for a restart is no mistake.
+        // Both views read the files when they are queried. A setting that only needs a restart is not an error.
         let asked = "SELECT format('%s, line %s: %s %s', f.sourcefile, f.sourceline, f.name, f.error) FROM pg_file_settings f \
              LEFT JOIN pg_settings s ON lower(s.name) = lower(f.name) \
              WHERE f.error IS NOT NULL AND s.context IS DISTINCT FROM 'postmaster' \
@@ -305,10 +309,11 @@ impl Instance {
         }
     }
 
-    /// One access rule that the server refuses makes it keep all of the old ones, and refuse its next start.
+    /// Disables invalid `pg_hba.conf` entries and reloads. A single one makes the server keep all old entries, and
+    /// prevents its next start.
     async fn check_access_rules(&self, conf: &ServerConf) -> Result<(), PgError> {
-        // Files can include others from 16 on. A rule that has a type was taken: the server only warns of it, as of `hostssl`
-        // while `ssl` is off.
+        // Includes exist from version 16 on. An entry with a type was accepted, and its error is only a warning, such
+        // as for `hostssl` while `ssl` is off.
         let file = if self.major() >= 16 { "file_name" } else { "NULL" };
         let sql = format!(
             "SELECT {file}, line_number, error FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL \
@@ -352,12 +357,11 @@ impl std::fmt::Display for Difference {
     }
 }
 
-/// Returns once no walsender works by an older synchronous set.
+/// Waits until no WAL sender uses an older synchronous set.
 ///
-/// The postmaster has signaled each, but one that is busy reads the new set only at the head of its loop,
-/// and by the old set could release a commit that the new one does not cover. A standby that has confirmed WAL written
-/// after the reload was answered by a walsender that has passed that point. One that shows no such sign is ended; its
-/// standby connects again.
+/// The postmaster has signaled every sender, but a busy one reloads only at the top of its loop. Until then it could
+/// release a commit that the new set does not cover. A sender whose standby has confirmed WAL written after the reload
+/// has passed that point. Any other sender is terminated, and its standby reconnects.
 async fn settle_walsenders(instance: &Instance) -> Result<(), PgError> {
     let doing = "apply the synchronous set to the WAL senders";
     // Consumers and base backups that the set does not list cannot release a commit, and confirm at their own pace.
@@ -398,7 +402,7 @@ async fn settle_walsenders(instance: &Instance) -> Result<(), PgError> {
     }
 }
 
-/// The end of the flushed WAL of a primary.
+/// Returns a primary's WAL flush position.
 pub(crate) async fn current_flush(session: &Session, doing: &'static str) -> Result<Lsn, PgError> {
     let text = session
         .text(doing, "SELECT pg_current_wal_flush_lsn()", SQL_WITHIN)

@@ -1,8 +1,8 @@
-//! What operators want of this server: the settings of the cluster, and over them those of the node's file.
+//! The operator's settings for this server: the cluster-wide settings, overridden by `node.toml`.
 //!
-//! PostgreSQL can accept a setting and still not start with it, as with more `shared_buffers` than the machine has. So the settings with
-//! which a server last came up are kept, and one that ends by itself before it has served anybody is started with those. What is wanted is
-//! tried again as soon as it is changed, and at each start of the agent.
+//! PostgreSQL can accept a setting and still fail to start with it, such as `shared_buffers` larger than the machine's
+//! memory. So the last working settings are saved, and used if a server exits on its own before accepting connections.
+//! The wanted settings are retried when they change, and at each agent start.
 
 use crate::{Instance, ServerConf};
 use agent_core::cluster::ServerSettings;
@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// In the agent's state directory.
+/// The file with the last working settings, in the agent's state directory.
 const LAST_GOOD: &str = "server-settings.json";
 
-/// Settings of people's, by name, and lines for the two files of access rules.
+/// The operator's parameters, and entries for `pg_hba.conf` and `pg_ident.conf`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Operators {
     pub parameters: BTreeMap<String, String>,
@@ -25,7 +25,8 @@ pub(crate) struct Operators {
 }
 
 impl Operators {
-    /// What `file` says stands over `cluster`; its access rules come first, for the first match decides.
+    /// Merges the settings of `node.toml` over those of `cluster`. The node's `hba` entries come first, because the
+    /// first match applies.
     pub fn merged(
         cluster: &ServerSettings,
         parameters: &BTreeMap<String, String>,
@@ -43,7 +44,7 @@ impl Operators {
         }
     }
 
-    /// What is set otherwise here than in `other`, in words.
+    /// Describes how these settings differ from `other`, which are in effect.
     fn unlike(&self, other: &Operators) -> String {
         let names = self.parameters.keys().chain(other.parameters.keys());
         let names: std::collections::BTreeSet<&String> = names.collect();
@@ -69,17 +70,17 @@ impl Operators {
     }
 }
 
-/// How the starts went.
+/// The outcomes of recent server starts.
 #[derive(Default)]
 pub(crate) struct Trials(Mutex<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    /// What a server has last come up with; read from the disk once.
+    /// The last working settings. The outer `None` means that the file has not been read yet.
     good: Option<Option<Operators>>,
-    /// What the newest server was started with, until it serves somebody.
+    /// The settings of the latest start, until that server accepts connections.
     tried: Option<Operators>,
-    /// What a server did not come up with, and its last words.
+    /// The settings with which a server failed to start, and its error message.
     held: Option<(Operators, String)>,
 }
 
@@ -90,7 +91,8 @@ impl Trials {
 }
 
 impl Instance {
-    /// What the server is configured with by people.
+    /// Returns the operator's settings to apply: the wanted ones, or the last working ones if the server failed to
+    /// start with those.
     pub(crate) fn operators(&self, conf: &ServerConf) -> Operators {
         let wanted = self.wanted(conf);
         let trials = self.trials().lock();
@@ -105,7 +107,7 @@ impl Instance {
         Operators::merged(&conf.settings, &config.parameters, &config.hba)
     }
 
-    /// The same, as the newest configuration has it.
+    /// Like [`Instance::operators`], for the configuration that was written last.
     pub(crate) fn last_operators(&self) -> Operators {
         let config = self.config();
         match self.last_conf() {
@@ -129,12 +131,13 @@ impl Instance {
         differing.collect()
     }
 
-    /// What the last start failed for is known and out of force: the other settings are not to blame for it.
+    /// Records that the cause of the last failed start was found and disabled, so that the other settings are not
+    /// blamed.
     pub(crate) fn last_failure_is_mended(&self) {
         self.trials().lock().tried = None;
     }
 
-    /// Before a start: looks how the last one went, and chooses the settings by that.
+    /// Chooses the settings for the next start, based on the outcome of the last one.
     pub(crate) fn choose_settings(&self, conf: &ServerConf) {
         let wanted = self.wanted(conf);
         let path = self.config().state_dir.join(LAST_GOOD);
@@ -144,7 +147,7 @@ impl Instance {
             let text = std::fs::read(&path).ok()?;
             serde_json::from_slice(&text).ok()
         });
-        // Whoever was ended had no chance to show whether it would have come up.
+        // A server that was stopped by the agent says nothing about its settings.
         let failed = inner.tried.take().filter(|_| self.process().last_end().is_some());
         match (failed, good) {
             (Some(tried), Some(good)) if tried == wanted && *good != wanted => {
@@ -156,7 +159,7 @@ impl Instance {
                 );
                 inner.held = Some((wanted.clone(), why));
             }
-            // It was not for the settings.
+            // The settings were not the cause.
             (Some(_), _) => inner.held = None,
             (None, _) => {}
         }
@@ -167,7 +170,7 @@ impl Instance {
         inner.tried = Some(good.unwrap_or(wanted));
     }
 
-    /// The server that was started last serves: its settings are good.
+    /// Records that the latest server accepts connections, so its settings work.
     pub(crate) fn came_up(&self) {
         let Some(tried) = self.trials().lock().tried.take() else {
             return;
@@ -178,7 +181,7 @@ impl Instance {
         let path = self.config().state_dir.join(LAST_GOOD);
         let text = serde_json::to_vec(&tried).unwrap_or_default();
         self.trials().lock().good = Some(Some(tried));
-        // Nobody waits for the disk here; without the file the next agent has nothing to fall back on, as at first.
+        // Write in the background. If this fails, the next agent merely has no settings to fall back on.
         std::thread::spawn(move || {
             if let Err(error) = durable::replace(&path, &text) {
                 tracing::warn!(%error, "could not record the last working settings");
@@ -186,7 +189,7 @@ impl Instance {
         });
     }
 
-    /// Settings that are not in force because the server did not come up with them, in words.
+    /// Describes the settings that are withheld because the server failed to start with them.
     #[must_use]
     pub fn held_settings(&self) -> Option<String> {
         let wanted = self.wanted(&self.last_conf()?);
@@ -200,7 +203,7 @@ impl Instance {
     }
 }
 
-/// Why the server of this log has ended, as far as it says.
+/// Extracts the reason for a server's exit from its log.
 fn last_words(log: &str) -> String {
     let severe = |line: &&str| ["FATAL:", "PANIC:"].iter().any(|word| line.contains(word));
     let log = redact::server_log(log);

@@ -1,4 +1,4 @@
-//! Putting data out of the way without losing it.
+//! Sets a data directory aside by renaming it, and moves it back or deletes it on request.
 
 use crate::data_directory::tablespaces::{aside_folder, spaces};
 use crate::wal::wal_place::wal_elsewhere;
@@ -10,11 +10,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 const DELETING: &str = "delete.unfinished";
 
 impl Instance {
-    /// Renames the data directory to `<data_dir>.diverged-<UTC time>`, and what it has in tablespaces likewise, leaves a note in it that says `why`, and returns
-    /// the new name. Nothing is deleted.
+    /// Renames the data directory to `<data_dir>.diverged-<UTC time>`, and its tablespace directories likewise. Writes
+    /// `why` to a note in it, and returns the new path. Nothing is deleted.
     ///
     /// # Errors
-    /// When a server or a job uses it, there is none, or the rename fails.
+    ///
+    /// Fails if a server or job is using the directory, if it does not exist, or if the rename fails.
     pub fn set_data_aside(&self, why: &str) -> Result<PathBuf, PgError> {
         let _claim = self.claim("set the data directory aside", "setting data aside")?;
         let place = free_name(
@@ -76,18 +77,19 @@ impl Instance {
 }
 
 impl Instance {
-    /// A name that is free for the data that a restore sets aside.
+    /// Returns an unused path for the data directory that a restore sets aside.
     #[must_use]
     pub fn place_before_restore(&self) -> PathBuf {
         let stamp = utc_stamp(agent_ports::wall_time::now());
         free_name(&self.config().beside(&format!(".before-restore-{stamp}")))
     }
 
-    /// Leaves no data directory, so that a backup can be restored: the old one is at `aside` afterwards. Called again, the
-    /// one that was restored since is removed.
+    /// Moves the data directory to `aside`, so that a backup can be restored. If `aside` already exists, removes the
+    /// data that was restored since.
     ///
     /// # Errors
-    /// When a server or a job uses the data directory, or it cannot be renamed or removed.
+    ///
+    /// Fails if a server or job is using the data directory, or on an I/O error.
     pub fn make_way_for_restore(&self, aside: &Path) -> Result<(), PgError> {
         let _claim = self.claim("set the data directory aside", "setting data aside")?;
         let data_dir = &self.config().data_dir;
@@ -105,16 +107,17 @@ impl Instance {
         Ok(())
     }
 
-    /// Whether there is a data directory with something in it.
+    /// Returns whether the data directory exists and is not empty.
     #[must_use]
     pub fn has_data(&self) -> bool {
         self.condition() != crate::data_directory::data_dir::Condition::Absent
     }
 
-    /// Removes a data directory that a restore has made where there was none.
+    /// Removes a restored data directory on a node that had none before.
     ///
     /// # Errors
-    /// When a server or a job uses it, or it cannot be removed.
+    ///
+    /// Fails if a server or job is using it, or on an I/O error.
     pub fn remove_restored(&self) -> Result<(), PgError> {
         let _claim = self.claim("remove the restored data", "removing data")?;
         self.remove_restored_tablespaces(None)?;
@@ -123,14 +126,15 @@ impl Instance {
         Ok(())
     }
 
-    /// Makes `aside` the data directory again, in place of what was restored. Whether or not it has come so far before.
+    /// Replaces the restored data directory with `aside`. Safe to repeat after an interruption.
     ///
     /// # Errors
-    /// When a server or a job uses the data directory, or it cannot be renamed or removed.
+    ///
+    /// Fails if a server or job is using the data directory, or on an I/O error.
     pub fn put_back(&self, aside: &Path) -> Result<(), PgError> {
         let _claim = self.claim("move the old data directory back", "putting data back")?;
         let data_dir = &self.config().data_dir;
-        // Once it is gone from there, what lies in its place is the old data.
+        // If `aside` no longer exists, it has already been moved back.
         if aside.exists() {
             self.finish_setting_aside()?;
             self.remove_restored_tablespaces(Some(aside))?;
@@ -145,7 +149,7 @@ impl Instance {
     }
 }
 
-/// Removes a folder with all that is in it, and the WAL that a data directory has elsewhere; that it is not there is fine.
+/// Removes a directory tree, including a data directory's external `pg_wal`. A missing directory is not an error.
 pub(crate) fn remove_tree(path: &Path) -> Result<(), PgError> {
     if let Some(wal) = wal_elsewhere(path) {
         remove_tree(&wal)?;
@@ -158,7 +162,7 @@ pub(crate) fn remove_tree(path: &Path) -> Result<(), PgError> {
     }
 }
 
-/// `path`, or the first of `path-2`, `path-3`... that is not taken.
+/// Returns `path`, or the first of `path-2`, `path-3` and so on that does not exist.
 pub(crate) fn free_name(path: &Path) -> PathBuf {
     let numbered = (2u32..).map(|number| {
         let mut name = path.file_name().unwrap_or_default().to_owned();
@@ -171,7 +175,7 @@ pub(crate) fn free_name(path: &Path) -> PathBuf {
         .unwrap_or_else(|| path.to_owned())
 }
 
-/// `20261121T134501Z`. For names only.
+/// Formats a time for a file name, such as `20261121T134501Z`.
 pub(crate) fn utc_stamp(time: SystemTime) -> String {
     let seconds = time
         .duration_since(UNIX_EPOCH)
@@ -197,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_taken_name_is_numbered() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let wanted = dir.path().join("data.diverged-x");
         assert_eq!(free_name(&wanted), wanted);
         std::fs::create_dir(&wanted).expect("to take the name");

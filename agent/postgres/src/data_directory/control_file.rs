@@ -1,7 +1,7 @@
-//! Reading `global/pg_control` without PostgreSQL's help, for a server that does not answer or does not run.
+//! Reads `global/pg_control` directly, so that it works when the server is stopped or unresponsive.
 //!
-//! The layout is the one that a 64-bit little- or big-endian machine gives to the struct of each major version; it is
-//! checked against `pg_controldata` by the tests, and against its own checksum at every read.
+//! The offsets are those of each major version's struct on a 64-bit machine of either byte order. Tests check them
+//! against `pg_controldata`, and every read verifies the checksum.
 
 use crate::PgError;
 use agent_core::pg::{ControlFile, ControlState, Lsn, Position, SystemId, TimelineId};
@@ -9,15 +9,15 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// A write of the server may be under way while we read: how often to look again, and how long to wait between.
+/// A read can overlap a write by the server, so it is retried this many times.
 const TRIES: u32 = 20;
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// The control file: what decisions need, and what only this room does.
+/// The contents of the control file: `file` for decisions, and the other fields for this crate only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ControlData {
     pub file: ControlFile,
-    /// The size of a WAL segment and of a WAL page, bytes.
+    /// The size of a WAL segment and, in the next field, of a WAL page, in bytes.
     pub segment_size: u64,
     pub page_size: u64,
     /// The settings of the primary that wrote the WAL, which a hot standby must not fall below.
@@ -34,15 +34,15 @@ pub struct StandbyLimits {
     pub max_locks_per_transaction: u32,
 }
 
-/// Where the control file of a data directory is.
 pub fn path_in(data_dir: &Path) -> PathBuf {
     data_dir.join("global").join("pg_control")
 }
 
-/// Reads the control file of `data_dir`; `None` where there is none.
+/// Reads the control file of `data_dir`. Returns `None` if there is none.
 ///
 /// # Errors
-/// When it cannot be read, has a wrong checksum at each of several looks, or is of a layout unknown here.
+///
+/// Fails if the file is unreadable, has an incorrect checksum in every attempt, or has an unknown layout.
 pub fn read(data_dir: &Path) -> Result<Option<ControlData>, PgError> {
     let path = path_in(data_dir);
     let mut why = String::new();
@@ -88,7 +88,7 @@ fn is_absence(error: &std::io::Error) -> bool {
 
 #[derive(Debug)]
 enum Fault {
-    /// A later look may succeed.
+    /// The read may have overlapped a write, so a retry may succeed.
     Torn(String),
     Layout(String),
 }
@@ -177,7 +177,7 @@ fn parse(bytes: &[u8]) -> Result<ControlData, Fault> {
     })
 }
 
-/// What PostgreSQL can be built and made with, bytes.
+/// The sizes that PostgreSQL supports, in bytes.
 const SEGMENT_SIZES: RangeInclusive<u32> = 1 << 20..=1 << 30;
 const PAGE_SIZES: RangeInclusive<u32> = 1 << 10..=1 << 16;
 

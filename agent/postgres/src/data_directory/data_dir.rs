@@ -1,4 +1,4 @@
-//! Whether the data directory is one that this agent may use, and if not, what to do about it.
+//! Checks whether the agent can use the data directory, and explains how to fix it if not.
 
 use crate::data_directory::control_file;
 use crate::processes::account::Account;
@@ -6,24 +6,24 @@ use crate::processes::binaries::{Binaries, data_version};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// What to say where an operation needs data and there is none.
+/// The error for an operation that needs data when there is none.
 pub const NO_DATA: &str =
     "the directory is not initialized; run initdb or take a base backup from a member first";
 
-/// The condition of a data directory that no server uses.
+/// The condition of a data directory without a running server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// It does not exist or is empty.
+    /// The directory does not exist or is empty.
     Absent,
     /// A server can be started on it.
     Usable,
-    /// A rewind has left it half changed: it is only good for being set aside.
+    /// An interrupted rewind has left it inconsistent. It can only be set aside.
     HalfRewound(String),
-    /// It must not be touched until a person has acted.
+    /// It must not be touched until an operator has fixed the problem.
     Unusable(String),
 }
 
-/// Looks at the folder, its owner and its mode, its version and its control file.
+/// Checks the directory's owner, mode, version and control file.
 pub fn inspect(data_dir: &Path, account: &Account, binaries: &Binaries) -> Condition {
     let metadata = match std::fs::metadata(data_dir) {
         Ok(metadata) => metadata,
@@ -89,7 +89,7 @@ pub fn inspect(data_dir: &Path, account: &Account, binaries: &Binaries) -> Condi
     }
 }
 
-/// The folder on the way to `path` that the server's user may not pass through, if there is one.
+/// Returns an error message if the server's user cannot traverse one of the ancestors of `path`.
 pub fn blocked_way(path: &Path, account: &Account) -> Option<String> {
     path.ancestors().skip(1).find_map(|folder| {
         let metadata = std::fs::metadata(folder).ok()?;

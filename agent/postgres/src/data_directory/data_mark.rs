@@ -1,8 +1,8 @@
-//! The mark of a data directory: which one it is, and whether its content counts.
+//! The file `pgctl.data`, which holds a data directory's ID and whether it has diverged.
 //!
-//! It lies in the directory and names its own file (inode and time of birth), so that a copy of the directory does not pass
-//! for it: what was copied, restored or rewound carries the mark of its source, or none, and is given a new one when its first
-//! server runs. A directory that is renamed, or moved with its disk, keeps its mark.
+//! The file records its own inode and birth time, so a copy cannot pass for the original. A copied, restored or rewound
+//! directory has its source's file or none, and gets a new ID when its first server runs. A directory that is renamed,
+//! or moved with its disk, keeps its ID.
 
 use crate::PgError;
 use crate::data_directory::durable_file::sync_parent;
@@ -17,18 +17,19 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 const FILE: &str = "pgctl.data";
-/// PostgreSQL renames it as soon as recovery has begun.
+/// PostgreSQL renames this file as soon as recovery has begun.
 const BACKUP_LABEL: &str = "backup_label";
 
-/// What the mark says.
+/// The identity of a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DataMark {
-    /// `None` where the directory has no mark of its own yet.
+    /// `None` if the directory has no ID of its own yet.
     pub id: Option<DataId>,
-    /// Why nothing in the directory counts.
+    /// Why the data has diverged, and must not count as evidence of any commit.
     pub strayed: Option<String>,
 }
 
+/// The contents of the file. `strayed` is the reason for a divergence.
 #[derive(Debug, Serialize, Deserialize)]
 struct Written {
     id: DataId,
@@ -36,11 +37,11 @@ struct Written {
     strayed: Option<String>,
 }
 
-/// Which file it is. A copy on another machine may get the same inode, but not at the same nanosecond.
+/// Identifies a file. A copy on another machine may get the same inode, but not the same birth time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct FileId {
     inode: u64,
-    /// Nanoseconds; `None` where the file system does not keep it.
+    /// The birth time in nanoseconds. `None` if the file system does not record it.
     born: Option<u64>,
 }
 
@@ -56,8 +57,8 @@ impl FileId {
     }
 }
 
-/// Reads the mark. A damaged one is as good as none: the directory gets a new id, and what was acknowledged by the old one is
-/// not counted on.
+/// Reads the identity. A damaged file counts as missing: the directory gets a new ID, and is no longer evidence of
+/// commits acknowledged under the old one.
 pub(crate) fn read(data_dir: &Path) -> DataMark {
     let path = data_dir.join(FILE);
     let read = || {
@@ -75,7 +76,7 @@ pub(crate) fn read(data_dir: &Path) -> DataMark {
     read().unwrap_or_default()
 }
 
-/// Gives the directory a mark of its own if it has none.
+/// Gives the directory a new ID, unless it has one of its own.
 pub(crate) fn ensure(data_dir: &Path) -> Result<DataMark, PgError> {
     let found = read(data_dir);
     if found.id.is_some() {
@@ -84,7 +85,7 @@ pub(crate) fn ensure(data_dir: &Path) -> Result<DataMark, PgError> {
     write(data_dir, DataId(rand::random()), found.strayed)
 }
 
-/// Notes that nothing in the directory counts, until it was rewound or replaced.
+/// Marks the directory as diverged until it is rewound or replaced.
 pub(crate) fn stray(data_dir: &Path, why: &str) -> Result<(), PgError> {
     let id = read(data_dir).id.unwrap_or_else(|| DataId(rand::random()));
     write(data_dir, id, Some(why.to_owned())).map(drop)
@@ -123,12 +124,12 @@ fn write(data_dir: &Path, id: DataId, strayed: Option<String>) -> Result<DataMar
     })
 }
 
-/// Whether it is a copy that no server has begun to recover.
+/// Returns whether the directory is a backup that no server has begun to recover.
 pub(crate) fn is_unrecovered(data_dir: &Path) -> bool {
     data_dir.join(BACKUP_LABEL).exists()
 }
 
-/// The highest number that a timeline known here has, whoever began it.
+/// Returns the highest timeline that has a history file here, whichever server created it.
 pub(crate) fn newest_timeline(data_dir: &Path) -> Option<TimelineId> {
     let entries = std::fs::read_dir(crate::wal::wal_files::folder(data_dir))
         .ok()?
@@ -148,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_directory_keeps_its_mark_when_it_is_renamed_and_a_copy_gets_another() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let (first, moved, copy) = (
             folder.path().join("a"),
             folder.path().join("b"),
@@ -178,7 +179,7 @@ mod tests {
             (strayed.id, strayed.strayed.as_deref()),
             (mark.id, Some("pg_promote"))
         );
-        // As pg_rewind does, which copies its source's into the same file.
+        // `pg_rewind` overwrites the file in place with its source's, like this.
         let source = tempfile::tempdir().expect("a folder");
         ensure(source.path()).expect("written");
         std::fs::copy(source.path().join(FILE), folder.path().join(FILE)).expect("copied");

@@ -1,4 +1,4 @@
-//! Files that are either the old or the new one after a crash, never half of each.
+//! Atomic and durable file operations, with the rights of the server's account unless noted.
 
 use crate::PgError;
 use std::fs::{File, OpenOptions};
@@ -6,19 +6,22 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// Makes `path` hold `content`, owned by `account`, with `mode`; true if it held something else before.
+/// Atomically replaces the file with `content` and `mode`, unless it already has that content. Returns whether it
+/// changed.
 ///
-/// The new file is complete on disk before it takes the name, and the name is on disk before this returns.
+/// The new file is fsynced before the rename, and its directory before this returns.
 pub fn replace(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> Result<bool, PgError> {
     put(path, content.as_ref(), mode, true)
 }
 
-/// The same for what can be written anew after a crash: whoever reads it sees the old or the new content, and nobody waits for the disk.
+/// Like [`replace`], but without fsync, for files that can be rewritten after a crash. Readers still see either the old
+/// or the new content.
 pub fn replace_at_once(path: &Path, content: &str, mode: u32) -> Result<bool, PgError> {
     put(path, content.as_bytes(), mode, false)
 }
 
-/// The same for several files of one folder, which must be there together: the first flush takes most of the others' content along.
+/// Like [`replace`], for several files in one directory. All are written before the first fsync, which then covers most
+/// of the others.
 pub fn replace_all(paths: &[PathBuf], content: &str, mode: u32) -> Result<(), PgError> {
     let written: Result<Vec<_>, _> = paths
         .iter()
@@ -49,7 +52,7 @@ fn put(path: &Path, content: &[u8], mode: u32, safely: bool) -> Result<bool, PgE
     Ok(true)
 }
 
-/// Writes `content` beside `path`, under a name of its own.
+/// Writes `content` to a temporary file next to `path`.
 fn write_aside(path: &Path, content: &[u8], mode: u32) -> Result<(File, PathBuf), PgError> {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".pgctl-new");
@@ -67,7 +70,7 @@ fn write_aside(path: &Path, content: &[u8], mode: u32) -> Result<(File, PathBuf)
     Ok((file, aside))
 }
 
-/// Makes sure that a name that was given, changed or removed in `path`'s folder stays so after a crash.
+/// Fsyncs the parent directory of `path`, so that a creation, rename or removal survives a crash.
 pub fn sync_parent(path: &Path) -> Result<(), PgError> {
     let Some(parent) = path.parent() else {
         return Ok(());
@@ -82,7 +85,7 @@ pub fn sync_parent(path: &Path) -> Result<(), PgError> {
     sync().map_err(PgError::file("fsync directory", parent))
 }
 
-/// Removes a file; that it is not there is fine.
+/// Removes a file durably. A missing file is not an error.
 pub fn remove(path: &Path) -> Result<(), PgError> {
     sync_removal(path, os_account::managed::remove_file(path))
 }
@@ -100,7 +103,7 @@ fn sync_removal(path: &Path, removed: std::io::Result<()>) -> Result<(), PgError
     }
 }
 
-/// Makes `path` hold `content`, for the agent's eyes only.
+/// Writes and fsyncs a file that only the agent can read. The write is not atomic.
 pub fn write_private(path: &Path, content: &str) -> Result<(), PgError> {
     let write = || {
         let mut file = OpenOptions::new()

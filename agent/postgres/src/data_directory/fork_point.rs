@@ -1,9 +1,9 @@
-//! Where two timelines' histories part.
+//! Finds the point at which two timeline histories diverge.
 
 use agent_core::pg::{Lsn, Position, TimelineHistory, TimelineId};
 
-/// The last point that the histories of `own` and `other` share, on the last timeline common to both; `None` if they
-/// have not even the first one in common. Its LSN is the highest there is if both are the same timeline.
+/// Returns the last position that `own` and `other` share, on their last common timeline. Returns `None` if even their
+/// first timelines differ. If both are on the same timeline, the LSN is the maximum.
 pub fn fork_point(own: &TimelineHistory, other: &TimelineHistory) -> Option<Position> {
     let mut shared = None;
     for ((timeline, end), (their_timeline, their_end)) in stages(own).into_iter().zip(stages(other)) {
@@ -21,7 +21,7 @@ pub fn fork_point(own: &TimelineHistory, other: &TimelineHistory) -> Option<Posi
     shared
 }
 
-/// Each timeline with the point where it was left, the present one last and without an end.
+/// Returns each timeline with its end LSN. The current one comes last, with the maximum LSN.
 fn stages(history: &TimelineHistory) -> Vec<(TimelineId, Lsn)> {
     let past = history
         .switches

@@ -1,4 +1,4 @@
-//! Making a new database cluster.
+//! Runs `initdb`, and provides the staging directory in which any new data directory is built.
 
 use crate::data_directory::data_dir::Condition;
 use crate::processes::program::Program;
@@ -6,18 +6,19 @@ use crate::{Instance, PgError, data_directory::durable_file, data_directory::rew
 use agent_core::pg::SystemId;
 use std::path::{Path, PathBuf};
 
-/// The ending of a data directory in the making. Nothing of value ever lies under that name: what is found there is
-/// left of an attempt that did not end, and is removed.
+/// The suffix of a data directory that is being built. It never holds the only copy of anything, so a leftover of an
+/// interrupted attempt may be removed.
 pub(crate) const UNFINISHED: &str = ".pgctl-new";
-/// The locale that sorts the same on every machine and knows all of Unicode, and the one that is everywhere.
+/// The preferred locale, which sorts the same on every machine and supports Unicode, and a fallback that always exists.
 const LOCALES: [&str; 2] = ["C.UTF-8", "C"];
 
 impl Instance {
-    /// Makes a new database cluster with data checksums, SCRAM and UTF-8. It takes its place only when it is complete and
-    /// on disk, so that a crash leaves no half of one.
+    /// Initializes a database cluster with data checksums, SCRAM and UTF-8. It becomes the data directory only when it
+    /// is complete and durable, so a crash leaves no partial one.
     ///
     /// # Errors
-    /// If the data directory is not empty, a server or another job uses it, or `initdb` fails.
+    ///
+    /// Fails if the data directory is not empty, if a server or job is using it, or if `initdb` fails.
     pub async fn initdb(&self) -> Result<SystemId, PgError> {
         let result = self.initdb_unnoted().await;
         self.note(result)
@@ -52,7 +53,7 @@ impl Instance {
             let program = like_the_old.iter().chain(options).fold(program, Program::arg);
             match self.run(program, |_| false).await {
                 Ok(_) => {
-                    // So that its control file has the operator's limits instead of the defaults.
+                    // Record the operator's limits in the control file instead of the defaults.
                     self.record_limits(&place, &self.config().parameters).await?;
                     self.finish(&place)?;
                 }
@@ -67,7 +68,7 @@ impl Instance {
         }
     }
 
-    /// That there is nothing in the way of a new data directory.
+    /// Fails unless the data directory is missing or empty.
     pub(crate) fn require_absent(&self) -> Result<(), PgError> {
         match self.condition() {
             Condition::Absent => Ok(()),
@@ -81,7 +82,7 @@ impl Instance {
         }
     }
 
-    /// An empty folder for the server's user beside the data directory.
+    /// Creates an empty staging directory next to the data directory, owned by the server's user.
     pub(crate) fn unfinished_place(&self) -> Result<PathBuf, PgError> {
         let place = self.config().beside(UNFINISHED);
         self.check_movable()?;
@@ -104,7 +105,7 @@ impl Instance {
         Ok(place)
     }
 
-    /// Gives a complete data directory its name. An empty folder of that name is replaced.
+    /// Renames a complete staging directory to the data directory, replacing an empty directory of that name.
     pub(crate) fn finish(&self, place: &Path) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         self.place_wal(place)?;
@@ -116,7 +117,7 @@ impl Instance {
                 tracing::warn!(folder = %folder.display(), %error, "could not remove an empty directory; the next base backup removes it");
             }
         }
-        // Whatever was half changed under this name is gone.
+        // The directory that a rewind may have left inconsistent no longer exists.
         rewind::forget_unfinished(&self.config().state_dir)?;
         self.data_dir_replaced();
         self.discard_saved_node_files()

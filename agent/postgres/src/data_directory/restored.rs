@@ -1,4 +1,4 @@
-//! A data directory out of a repository.
+//! Creates the data directory from a backup in a repository.
 
 use crate::data_directory::initdb::UNFINISHED;
 use crate::{Instance, PgError};
@@ -6,7 +6,7 @@ use agent_ports::{PlaceTablespace, RestorePlace};
 use std::future::Future;
 use std::path::PathBuf;
 
-/// What a copy must not have of the server that was backed up.
+/// Files of the backed-up server that a restored copy must not keep.
 const LEFT_OUT: [&str; 4] = [
     "standby.signal",
     "recovery.signal",
@@ -38,11 +38,12 @@ impl Instance {
         aside.max().map(|(_, path, suffix)| (path, suffix))
     }
 
-    /// Has `fill` write the files of a backup into a folder, and those of its tablespaces where it is told to, and makes that
-    /// the data directory once it is complete. The next call continues an interrupted restore.
+    /// Lets `fill` write a backup's files to the staging directory and the tablespace locations, and then installs the
+    /// result as the data directory. The next call continues an interrupted restore.
     ///
     /// # Errors
-    /// If the data directory is not empty, a server or another job uses it, or `fill` fails.
+    ///
+    /// Fails if the data directory is not empty, if a server or job is using it, or if `fill` fails.
     pub async fn take_restored<F>(&self, fill: impl FnOnce(RestorePlace) -> F + Send) -> Result<(), PgError>
     where
         F: Future<Output = Result<(), String>> + Send,
@@ -89,7 +90,8 @@ impl Instance {
                 crate::data_directory::durable_file::remove(&place.join(name))?;
             }
             instance.restore_node_files(&place)?;
-            // What is in it goes to disk when the server starts: it finds that it was not shut down.
+            // The files need no fsync here. The server flushes them at its start, because it finds that it was not shut
+            // down cleanly.
             instance.finish(&place)
         });
         finishing.await.map_err(|error| PgError::Process {

@@ -1,4 +1,4 @@
-//! Bringing a diverged data directory back onto the primary's timeline.
+//! Rewinds a diverged data directory to the primary's timeline history.
 
 use crate::configuration::conf::INCLUDE_FILE;
 use crate::configuration::conf_text::quote_setting;
@@ -22,28 +22,30 @@ const SQL_WITHIN: Duration = Duration::from_secs(5);
 /// How long crash recovery may write nothing. It can spend a long time reading pages into shared buffers.
 const RECOVERY_STALL: Duration = Duration::from_secs(3600);
 const POLL: Duration = Duration::from_millis(20);
-/// The mark of a rewind that has begun to change files, in the agent's directory.
+/// A marker in the agent's state directory: a rewind may have begun to change files.
 const MARK: &str = "rewind.unfinished";
-/// What `pg_rewind` says just before it changes the first file.
+/// The message that `pg_rewind` prints just before it changes the first file.
 const FIRST_CHANGE: &str = "need to copy";
 
 impl Instance {
-    /// Makes this stopped data directory able to follow the server at `from`: copies the WAL beyond the fork to
-    /// `<data_dir>.diverged/<UTC time>/` and runs `pg_rewind`. Where the histories have not parted nothing is changed.
+    /// Makes this stopped data directory able to follow the server at `from`. Saves the WAL after the fork in
+    /// `<data_dir>.diverged/<UTC time>/`, and runs `pg_rewind`. Changes nothing if the histories have not diverged.
     ///
-    /// A server that was not shut down cleanly is first recovered as a standby without upstream. The source counts only
-    /// when its control file is on its new timeline: until its first checkpoint `pg_rewind` would find nothing to do.
-    /// Exit status 0 is not the last word: that the standby streams afterwards is.
+    /// A server that was not shut down cleanly is first recovered as a standby without an upstream. The source's
+    /// control file must be on its new timeline, because `pg_rewind` finds nothing to do until the source's first
+    /// checkpoint. Success is proved only when the standby streams afterward.
     ///
     /// # Errors
-    /// When the source cannot be asked or belongs to another cluster, or `pg_rewind` fails. If it had begun to change
-    /// files, the data directory counts as unusable from then on and must be set aside.
+    ///
+    /// Fails if the source is unreachable or belongs to another cluster, or if `pg_rewind` fails. If it had begun to
+    /// change files, the data directory is unusable and must be set aside.
     pub async fn rewind(&self, from: &Upstream) -> Result<RewindReport, PgError> {
         let result = self.rewind_unnoted(from).await;
         self.note(result)
     }
 
-    /// Whether a rewind has left the data directory half changed: it is not started before it is made anew.
+    /// Returns whether an interrupted rewind has left the data directory inconsistent. It is then not started until it
+    /// has been replaced.
     #[must_use]
     pub fn half_rewound(&self) -> bool {
         unfinished(&self.config().state_dir).is_some()
@@ -60,7 +62,7 @@ impl Instance {
             self.recover_first().await?;
         }
         if self.process().pid().is_none() {
-            // Its log collector may outlive a server that has just ended.
+            // The logging collector may outlive a server that has just stopped.
             self.wait_exit(SQL_WITHIN).await?;
         }
         let _claim = self.claim(DOING, "rewind")?;
@@ -98,7 +100,7 @@ impl Instance {
         let data_dir = &self.config().data_dir;
         self.save_node_files(data_dir)?;
         let credentials = self.credentials();
-        // It writes files, and may fail: nothing has been changed yet.
+        // This writes files and can fail, so it precedes the marker.
         let source = self.source(from, &credentials.rewind_user, Some(&self.database()))?;
         let mark = self.config().state_dir.join(MARK);
         let note = format!("{}\n", data_dir.display());
@@ -125,7 +127,8 @@ impl Instance {
             }
             durable_file::remove_private(&mark)?;
             self.discard_saved_node_files()?;
-            // What it says of its source is in the words of that server's locale: the source itself tells whether it was at fault.
+            // The message of `pg_rewind` is in the source's locale and cannot be parsed. So connect to the source to
+            // find out whether it caused the failure.
             return Err(match self.open_source(from).await {
                 Ok(_) => error,
                 Err(unreachable) => unreachable,
@@ -138,8 +141,9 @@ impl Instance {
         self.discard_saved_node_files()
     }
 
-    /// Whether `pg_rewind` may fetch WAL that this server has recycled already. It reads the command from the stopped
-    /// server's configuration, which the next start writes anew.
+    /// Adds a `restore_command`, if there is one, so that `pg_rewind` can fetch WAL that this server has recycled.
+    /// Returns whether it did. `pg_rewind` reads it from the stopped server's configuration, which the next start
+    /// rewrites.
     fn fetches_target_wal(&self) -> Result<bool, PgError> {
         let of_operator = self.last_operators().parameters.remove("restore_command");
         let command = match (&self.config().wal_commands, &of_operator) {
@@ -157,7 +161,7 @@ impl Instance {
         Ok(true)
     }
 
-    /// Starts the server as a standby that follows nobody, lets it read all of its WAL, and shuts it down cleanly.
+    /// Starts the server as a standby without an upstream, lets it replay all its WAL, and shuts it down cleanly.
     async fn recover_first(&self) -> Result<(), PgError> {
         let alone = ServerConf::alone();
         let conf = self.last_conf().map_or(alone, |conf| ServerConf {
@@ -188,7 +192,7 @@ impl Instance {
         recovered
     }
 
-    /// Where this stopped server's WAL ends.
+    /// Returns the end of this stopped server's WAL.
     fn end_of_wal(&self, control: &ControlData) -> Result<Lsn, PgError> {
         if control.file.state == ControlState::ShutDown {
             return Ok(wal_files::end_of_checkpoint(&self.config().data_dir, control)?.lsn);
@@ -196,7 +200,7 @@ impl Instance {
         Ok(control.file.min_recovery.max(control.file.checkpoint))
     }
 
-    /// Copies the segments that hold WAL beyond the fork, and returns where to.
+    /// Copies the segments with WAL after the fork, and the history files. Returns the directory of the copies.
     fn keep_diverged_wal(
         &self,
         own: &TimelineHistory,
@@ -243,7 +247,7 @@ fn copy_durably(from: &Path, to: &Path) -> Result<(), PgError> {
     sync().map_err(PgError::file("flush", to))
 }
 
-/// Why the data directory is unusable, if a rewind of it was interrupted after its first change.
+/// Returns why the data directory is unusable, if a rewind was interrupted after its first change.
 pub(crate) fn unfinished(state_dir: &Path) -> Option<String> {
     let noted = std::fs::read_to_string(state_dir.join(MARK)).ok()?;
     Some(format!(
@@ -253,7 +257,7 @@ pub(crate) fn unfinished(state_dir: &Path) -> Option<String> {
     ))
 }
 
-/// To be called when the data directory that the mark is about is out of the way.
+/// Removes the marker. Call this once the affected data directory has been moved or replaced.
 pub(crate) fn forget_unfinished(state_dir: &Path) -> Result<(), PgError> {
     durable_file::remove_private(&state_dir.join(MARK))
 }

@@ -1,9 +1,9 @@
-//! Tablespaces outside of the data directory: they are set aside, copied anew and put back with it.
+//! Sets aside, copies and moves back external tablespaces together with their data directory.
 //!
-//! A tablespace's directory may be a file system of its own, so it is never renamed: the server's folder in it is, such as
-//! `PG_15_202209061`. A copy in the making lies beside that folder, and takes its place when it is complete.
+//! A tablespace's location may be a mount point, so it is never renamed. Only the version directory inside it is, such
+//! as `PG_15_202209061`. An unfinished copy is staged next to that directory, and replaces it when complete.
 //!
-//! *Invariant:* what is renamed or removed is what a data directory of this instance links to, and nothing else in there.
+//! Invariant: only directories that a data directory of this instance links to are renamed or removed.
 
 use crate::data_directory::aside::remove_tree;
 use crate::{Instance, PgError, data_directory::durable_file};
@@ -11,18 +11,18 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 const LINKS: &str = "pg_tblspc";
-/// Says in a copy in the making that it takes its place.
+/// A marker in a staged tablespace: its version directory is being moved to the final location.
 const TAKES_ITS_PLACE: &str = "takes-its-place";
-/// Names the data that are being set aside, in the agent's directory.
+/// A marker in the agent's state directory that names the data directory being set aside.
 const MARK: &str = "set-aside.unfinished";
 
-/// A link to a tablespace, and where it leads.
+/// A link in `pg_tblspc`, and its target.
 pub(crate) struct Space {
     pub link: PathBuf,
     pub location: PathBuf,
 }
 
-/// The tablespaces that a data directory links to; none if it is not there.
+/// Returns the tablespaces that a data directory links to. Empty if the directory does not exist.
 pub(crate) fn spaces(data_dir: &Path) -> Result<Vec<Space>, PgError> {
     let folder = data_dir.join(LINKS);
     let entries = match fs::read_dir(&folder) {
@@ -41,7 +41,8 @@ pub(crate) fn spaces(data_dir: &Path) -> Result<Vec<Space>, PgError> {
     Ok(found)
 }
 
-/// The server's own folder in a tablespace's directory, of this major version, if it is there. What was set aside has an ending.
+/// Returns the `PG_<major>_<catalog version>` directory in a tablespace location, if there is one. Directories that
+/// were set aside have a suffix, and do not match.
 pub(crate) fn server_folder(location: &Path, major: u32) -> Result<Option<PathBuf>, PgError> {
     let begins = format!("PG_{major}_");
     let entries = match fs::read_dir(location) {
@@ -63,7 +64,7 @@ pub(crate) fn server_folder(location: &Path, major: u32) -> Result<Option<PathBu
     Ok(None)
 }
 
-/// The folder in `location` that was set aside with `ending`.
+/// Returns the version directory in `location` that was set aside with `ending`.
 pub(crate) fn aside_folder(location: &Path, major: u32, ending: &str) -> Result<Option<PathBuf>, PgError> {
     let entries = match fs::read_dir(location) {
         Ok(entries) => entries,
@@ -92,7 +93,7 @@ pub(crate) fn with_ending(path: &Path, ending: &str) -> PathBuf {
     path.with_file_name(name)
 }
 
-/// Sets aside what the data directory `aside`, renamed already, has in its tablespaces. Doing it again changes nothing.
+/// Renames the version directories of `aside`, a data directory that has already been renamed. Idempotent.
 fn set_aside(aside: &Path, ending: &str, major: u32) -> Result<(), PgError> {
     for space in spaces(aside)? {
         if aside_folder(&space.location, major, ending)?.is_none()
@@ -104,7 +105,7 @@ fn set_aside(aside: &Path, ending: &str, major: u32) -> Result<(), PgError> {
     Ok(())
 }
 
-/// Removes what the data directory `restored` has in its tablespaces; what is `aside` stays where it is.
+/// Removes the version directories of `restored`, but never those that belong to `aside`.
 fn remove_restored(restored: &Path, aside: Option<(&Path, &str)>, major: u32) -> Result<(), PgError> {
     let kept = aside.map_or(Ok(Vec::new()), |(aside, _)| spaces(aside))?;
     for space in spaces(restored)? {
@@ -120,7 +121,7 @@ fn remove_restored(restored: &Path, aside: Option<(&Path, &str)>, major: u32) ->
     Ok(())
 }
 
-/// Brings back what [`set_aside`] has set aside, in place of whatever a restore put there.
+/// Reverts [`set_aside`], replacing any directories that a restore has created.
 fn bring_back(aside: &Path, ending: &str, major: u32) -> Result<(), PgError> {
     for space in spaces(aside)? {
         let Some(old) = aside_folder(&space.location, major, ending)? else {
@@ -136,7 +137,7 @@ fn bring_back(aside: &Path, ending: &str, major: u32) -> Result<(), PgError> {
     Ok(())
 }
 
-/// Removes the tablespaces of a copy in the making, wherever it was broken off.
+/// Removes the tablespaces of an unfinished copy, at whatever point it was interrupted.
 fn remove_unfinished(place: &Path, incoming: &str, major: u32) -> Result<(), PgError> {
     for space in spaces(place)? {
         let is_incoming = space.location.file_name().is_some_and(|name| name == incoming);
@@ -145,7 +146,7 @@ fn remove_unfinished(place: &Path, incoming: &str, major: u32) -> Result<(), PgE
             _ => space.location.clone(),
         };
         let copy = home.join(incoming);
-        // It took its place, and the data directory did not.
+        // The version directory was installed, but its data directory was not.
         if copy.join(TAKES_ITS_PLACE).exists()
             && server_folder(&copy, major)?.is_none()
             && let Some(folder) = server_folder(&home, major)?
@@ -157,7 +158,8 @@ fn remove_unfinished(place: &Path, incoming: &str, major: u32) -> Result<(), PgE
     Ok(())
 }
 
-/// Puts the tablespaces of a complete copy in their places, and has it link to them. Gives what is left to be removed.
+/// Moves the staged tablespaces of a complete copy to their final locations, and updates its links. Returns the staging
+/// directories, which can then be removed.
 fn settle(place: &Path, incoming: &str, major: u32) -> Result<Vec<PathBuf>, PgError> {
     let mut left = Vec::new();
     for space in spaces(place)? {
@@ -191,18 +193,20 @@ fn occupied(path: &Path) -> PgError {
 }
 
 impl Instance {
-    /// What the folders of a copy in the making are called: one for each data directory, so that two nodes on one machine
-    /// never take each other's.
+    /// Returns the name of the staging directory in each tablespace location. It depends on the data directory's path,
+    /// so that two nodes on one host never share it.
     fn incoming(&self) -> String {
         let path = self.config().data_dir.as_os_str().as_encoded_bytes();
         format!("pgctl-new-{:08x}", crc32c::crc32c(path))
     }
 
-    /// Where a copy puts a tablespace that is at `location` on the server that it is a copy of: an empty folder in this
-    /// node's own directory for it, which is made if it is not there. With `resume`, an existing copy keeps its files.
+    /// Creates an empty staging directory for the tablespace that the source has at `location`, and returns it. The
+    /// location is mapped by `tablespace_map`, and created if necessary. With `resume`, an existing staging directory
+    /// keeps its files.
     ///
     /// # Errors
-    /// When a server's data are there already, or the folder cannot be made.
+    ///
+    /// Fails if the location already contains a server's data, or the directory cannot be created.
     pub(crate) fn place_tablespace(&self, location: &Path, resume: bool) -> Result<PathBuf, PgError> {
         let location: PathBuf = location.components().collect();
         let home = self.config().tablespace_map.get(&location).unwrap_or(&location);
@@ -278,8 +282,8 @@ impl Instance {
         settle(place, &self.incoming(), self.major())
     }
 
-    /// Renames the data directory to `aside`, and what it has in its tablespaces by the same ending. After a crash
-    /// [`Instance::finish_setting_aside`] does the rest.
+    /// Renames the data directory to `aside`, and its version directories with the same suffix. After a crash,
+    /// [`Instance::finish_setting_aside`] completes this.
     pub(crate) fn move_aside(&self, aside: &Path) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         let mark = self.config().state_dir.join(MARK);
@@ -288,7 +292,8 @@ impl Instance {
         self.finish_setting_aside()
     }
 
-    /// Sets aside what is left in the tablespaces of data that were renamed just before a crash.
+    /// Renames the remaining version directories of a data directory that was set aside, for example just before a
+    /// crash.
     pub(crate) fn finish_setting_aside(&self) -> Result<(), PgError> {
         let mark = self.config().state_dir.join(MARK);
         let aside = match fs::read_to_string(&mark) {
@@ -302,29 +307,26 @@ impl Instance {
         durable_file::remove_private(&mark)
     }
 
-    /// What was added to the data directory's name.
+    /// Returns the suffix that `aside` adds to the data directory's name.
     pub(crate) fn ending_of(&self, aside: &Path) -> Option<String> {
         let own = self.config().data_dir.file_name()?.to_str()?;
         let ending = aside.file_name()?.to_str()?.strip_prefix(own)?;
         (!ending.is_empty()).then(|| ending.to_owned())
     }
 
-    /// Removes what the restored data directory has in its tablespaces.
+    /// Removes the restored data directory's version directories.
     pub(crate) fn remove_restored_tablespaces(&self, aside: Option<&Path>) -> Result<(), PgError> {
         let ending = aside.and_then(|aside| self.ending_of(aside));
         let aside = aside.zip(ending.as_deref());
         remove_restored(&self.config().data_dir, aside, self.major())
     }
 
-    /// Removes what another version's data directory has in its tablespaces.
-    ///
-    /// # Errors
-    /// When a folder cannot be listed or removed.
+    /// Removes the version directories of a data directory of major version `major`.
     pub fn remove_tablespaces_of(&self, data_dir: &Path, major: u32) -> Result<(), PgError> {
         remove_restored(data_dir, None, major)
     }
 
-    /// Brings back what was set aside in the tablespaces of `aside`.
+    /// Reverts the renaming of the version directories of `aside`.
     pub(crate) fn bring_tablespaces_back(&self, aside: &Path) -> Result<(), PgError> {
         match self.ending_of(aside) {
             Some(ending) => bring_back(aside, &ending, self.major()),
@@ -346,14 +348,14 @@ mod tests {
 
     impl Rig {
         fn new() -> Rig {
-            Rig(tempfile::tempdir().expect("a folder"))
+            Rig(tempfile::tempdir().expect("a directory"))
         }
 
         fn at(&self, name: &str) -> PathBuf {
             self.0.path().join(name)
         }
 
-        /// A data directory with links to these.
+        /// Creates a data directory with links to these tablespaces.
         fn data(&self, name: &str, spaces: &[(&str, &str)]) -> PathBuf {
             let links = self.at(name).join(LINKS);
             fs::create_dir_all(&links).expect("folders");
@@ -363,7 +365,7 @@ mod tests {
             self.at(name)
         }
 
-        /// The server's folder in a tablespace, with something in it.
+        /// Creates a version directory with one file in `location`.
         fn fill(&self, location: &str, what: &str) {
             let folder = self.at(location).join(FOLDER);
             fs::create_dir_all(&folder).expect("folders");
@@ -386,7 +388,7 @@ mod tests {
         let aside = rig.data("aside", &[("1", "a"), ("2", "b")]);
         rig.fill("a", "old");
         rig.fill("b", "old");
-        // It was broken off between the two.
+        // Simulate an interruption between the two renames.
         let of_a = rig.at("a").join(FOLDER);
         rename(&of_a, &with_ending(&of_a, ENDING)).expect("renamed");
         for _ in 0..2 {
@@ -397,7 +399,8 @@ mod tests {
             );
             assert_eq!((rig.there("a", ""), rig.there("b", "")), (None, None));
         }
-        // The backup has one of them, and one that was dropped since; a third is another cluster's.
+        // The backup has one of the two tablespaces, and one that was dropped since. A third belongs to another
+        // cluster.
         let restored = rig.data("data", &[("1", "a"), ("3", "c")]);
         for location in ["a", "c", "others"] {
             rig.fill(location, "restored");
@@ -458,7 +461,7 @@ mod tests {
         };
         let place = begin();
         remove_unfinished(&place, INCOMING, 15).expect("removed");
-        assert!(!rig.at(&incoming).exists(), "broken off while it was copied");
+        assert!(!rig.at(&incoming).exists(), "interrupted during the copy");
         fs::remove_dir_all(&place).expect("removed");
 
         let place = begin();
@@ -470,7 +473,7 @@ mod tests {
         assert_eq!(
             rig.there("a", ""),
             None,
-            "broken off before the data directory took its place"
+            "interrupted before the data directory was installed"
         );
         fs::remove_dir_all(&place).expect("removed");
 
@@ -481,7 +484,7 @@ mod tests {
         assert_eq!(
             rig.there("a", ""),
             text("another's"),
-            "nobody's but the copy's own goes"
+            "only the copy's own files are removed"
         );
         assert!(!rig.at(&incoming).exists());
     }

@@ -1,15 +1,17 @@
-//! Tablespaces of a data directory that `pg_upgrade` works on. Two versions have their folders beside each other in a tablespace's directory; a
-//! copy that is converted beside its running server has them in a folder of its own there until it is whole.
+//! Handles tablespaces during `pg_upgrade`.
+//!
+//! The version directories of both major versions share each tablespace location. A copy that is converted next to its
+//! running server uses a subdirectory of each location until the conversion is complete.
 
 use crate::data_directory::aside::{free_name, remove_tree};
 use crate::data_directory::tablespaces::{Space, rename, server_folder, spaces, with_ending};
 use crate::{Instance, PgError};
 use std::path::{Path, PathBuf};
 
-/// In each tablespace's directory, for the copy.
+/// The copy's subdirectory in each tablespace location.
 const COPY: &str = "pgctl-upgrade-copy";
 
-/// Where a tablespace of `data_dir` is that its `copy` does not have in a place of its own.
+/// Returns the location of a tablespace of `data_dir` for which `copy` has no separate directory.
 fn newer_tablespace(data_dir: &Path, copy: &Path) -> Result<Option<PathBuf>, PgError> {
     let copied = spaces(copy)?;
     let its_own = |space: &Space| {
@@ -22,9 +24,9 @@ fn newer_tablespace(data_dir: &Path, copy: &Path) -> Result<Option<PathBuf>, PgE
 }
 
 impl Instance {
-    /// Arguments for `pg_basebackup`, so that a copy on this machine has its tablespaces beside those of this server.
+    /// Returns the `pg_basebackup` arguments that put a local copy's tablespaces in subdirectories of this server's.
     pub(crate) fn map_tablespaces_of_copy(&self) -> Result<Vec<String>, PgError> {
-        // The first sign of equality ends the first path.
+        // An unescaped `=` would end the first path.
         let text = |path: &Path| path.display().to_string().replace('=', "\\=");
         let spaces = spaces(&self.config().data_dir)?;
         let mapped = spaces.iter().map(|space| {
@@ -34,11 +36,10 @@ impl Instance {
         Ok(mapped.collect())
     }
 
-    /// A server that replays `CREATE TABLESPACE` takes the directory that it names, and this server's files are there: so a copy may not replay
-    /// one. To be asked when it is settled up to where the copy replays.
+    /// Fails if a tablespace was created since the copy began. Call this once the copy's recovery target is fixed.
     ///
-    /// # Errors
-    /// A tablespace was made since the copy began.
+    /// The copy must not replay `CREATE TABLESPACE`, because it would use the named directory, which holds this
+    /// server's files.
     pub(crate) fn has_no_newer_tablespace(&self, copy: &Path) -> Result<(), PgError> {
         match newer_tablespace(&self.config().data_dir, copy)? {
             None => Ok(()),
@@ -53,9 +54,11 @@ impl Instance {
         }
     }
 
-    /// Puts the tablespaces of `place`, which `pg_upgrade` has made out of a copy, where those of this server are.
+    /// Moves the tablespaces of `place`, which `pg_upgrade` converted from a copy, to this server's tablespace
+    /// locations.
     ///
-    /// *Invariant:* a link leads home before the files do, so that [`Instance::remove_tablespaces_of`] finds them wherever this was broken off.
+    /// Each link is updated before its files move, so that [`Instance::remove_tablespaces_of`] finds them after an
+    /// interruption.
     pub(crate) fn settle_converted_tablespaces(&self, place: &Path, major: u32) -> Result<(), PgError> {
         for space in spaces(place)? {
             let Some(home) = space.location.parent().filter(|_| space.location.ends_with(COPY)) else {
@@ -71,7 +74,7 @@ impl Instance {
         Ok(())
     }
 
-    /// Removes what a copy for `pg_upgrade` has in the tablespaces of this server.
+    /// Removes the copy's subdirectories from this server's tablespace locations.
     pub(crate) fn remove_tablespaces_of_copy(&self) -> Result<(), PgError> {
         let spaces = spaces(&self.config().data_dir)?;
         spaces
@@ -79,7 +82,8 @@ impl Instance {
             .try_for_each(|space| remove_tree(&space.location.join(COPY)))
     }
 
-    /// Keeps what another version has in the tablespaces of this server under a name that is in nobody's way.
+    /// Renames the version directories of `major` in this server's tablespaces, so that they are kept but block
+    /// nothing.
     pub(crate) fn keep_tablespaces_of(&self, major: u32, ending: &str) -> Result<(), PgError> {
         for space in spaces(&self.config().data_dir)? {
             if let Some(folder) = server_folder(&space.location, major)? {
@@ -97,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_tablespace_that_was_made_during_the_copy_is_noticed() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let (data, copy, fast) = (
             dir.path().join("data"),
             dir.path().join("copy"),

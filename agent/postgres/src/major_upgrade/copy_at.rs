@@ -1,4 +1,4 @@
-//! A copy of the running server's data as they were at one exact point of its WAL: from there on the rows can be replicated.
+//! Creates a copy of the running server that is recovered to an exact LSN, from which logical replication can continue.
 
 use crate::major_upgrade::pg_upgrade::Successor;
 use crate::processes::program::Program;
@@ -10,19 +10,16 @@ use agent_core::redact;
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(500);
-/// How long the copy's server may take until it has its lock file.
+/// How long the copy's server may take to create its `postmaster.pid`.
 const STARTS_WITHIN: Duration = Duration::from_secs(60);
 
-/// Keeps the WAL that the copy still needs.
+/// Returns the name of the slot that retains the WAL that the copy still needs.
 fn slot() -> String {
     format!("{UPGRADE_SLOTS}copy")
 }
 
 impl Instance {
-    /// Copies the data directory while its server goes on, which takes as long as a base backup does.
-    ///
-    /// # Errors
-    /// When the copy does not come off.
+    /// Takes a base backup of the running server for `successor`.
     pub async fn copy_for(&self, successor: &Successor) -> Result<(), PgError> {
         self.end_copying().await?;
         let mut copy = self.reaching(Program::new("pg_basebackup"));
@@ -39,10 +36,7 @@ impl Instance {
         self.run(copy, |_| false).await.map(drop)
     }
 
-    /// Has the copy replay everything that was committed before `end`, and nothing else, and shuts it down as a primary.
-    ///
-    /// # Errors
-    /// When its server does not come so far.
+    /// Replays exactly the commits before `end` on the copy, promotes it, and shuts it down.
     pub async fn bring_copy_to(&self, successor: &Successor, end: Lsn) -> Result<(), PgError> {
         let copy = successor.copy();
         self.has_no_newer_tablespace(&copy)?;
@@ -54,7 +48,7 @@ impl Instance {
             ("user", &config.superuser),
             ("application_name", "pgctl-upgrade"),
         ]);
-        // It runs beside the primary, for a moment, with nobody but the agent.
+        // The copy runs briefly on the primary's host, and only the agent may connect.
         let settings = format!(
             "listen_addresses = ''\nunix_socket_directories = {}\nunix_socket_permissions = 0700\nport = {port}\n\
              shared_buffers = '128MB'\nhuge_pages = off\nlogging_collector = off\nssl = off\narchive_mode = off\n\
@@ -65,7 +59,7 @@ impl Instance {
             slot(),
             pg_quote::setting(&upstream),
         );
-        // Recovery needs the limits that ALTER SYSTEM has raised.
+        // Append instead of replacing, because recovery needs any limits that `ALTER SYSTEM` has raised.
         let auto = copy.join("postgresql.auto.conf");
         let mut text = os_account::read(&auto).map_err(PgError::file("read", &auto))?;
         text.extend(format!("\n{settings}").bytes());
@@ -101,10 +95,7 @@ impl Instance {
         self.end_copying().await
     }
 
-    /// Nobody needs the WAL any more that was kept for a copy.
-    ///
-    /// # Errors
-    /// When the server does not answer.
+    /// Drops the slot that retained WAL for the copy.
     pub async fn end_copying(&self) -> Result<(), PgError> {
         const DOING: &str = "drop the replication slot used for the copy";
         let session = self.session(&[], STARTS_WITHIN).await?;
@@ -115,7 +106,7 @@ impl Instance {
         session.execute(DOING, &sql, STARTS_WITHIN).await
     }
 
-    /// A program that finds this server by its Unix socket.
+    /// Adds the arguments that connect `program` to this server over its Unix socket.
     fn reaching(&self, program: Program) -> Program {
         let config = self.config();
         program

@@ -1,4 +1,4 @@
-//! Which extensions a version of PostgreSQL has on this machine, before any server of it runs.
+//! Lists the extensions that are installed for a PostgreSQL version, without running its server.
 
 use crate::processes::program::Program;
 use crate::{Instance, PgError};
@@ -6,12 +6,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 impl Instance {
-    /// The names of the extensions beside the server programs in `programs`.
-    ///
-    /// # Errors
-    /// When the programs do not say where that is, or it cannot be read.
+    /// Returns the names of the extensions that are installed for the binaries in `programs`.
     pub async fn extensions_of(&self, programs: &Path) -> Result<BTreeSet<String>, PgError> {
-        // It makes nothing, but wants to be told where it would.
+        // `initdb --show` creates nothing, but requires a data directory argument.
         let show = Program::new("initdb")
             .of(programs)
             .arg("--show")

@@ -1,7 +1,7 @@
-//! The data directory of another major version, made out of this server's by `pg_upgrade`.
+//! Converts this server's data directory to another major version with `pg_upgrade`.
 //!
-//! It is made beside the place where its server will look for it, under names that say how far it has come: whoever comes after an agent
-//! that has died goes by those.
+//! The new directory is built next to its final path. Its name records the progress, so that an agent can resume after
+//! a crash.
 
 use crate::data_directory::aside::remove_tree;
 use crate::processes::program::Program;
@@ -13,53 +13,56 @@ use std::time::Duration;
 
 const DOING: &str = "read the locales and encodings of the databases";
 const WITHIN: Duration = Duration::from_secs(10);
-/// How long a server that has shut down may take to be gone.
+/// How long a server that has shut down may take to exit.
 const ENDED_WITHIN: Duration = Duration::from_secs(30);
-/// From this version on `initdb` knows who sorts.
+/// The first major version whose `initdb` has `--locale-provider`.
 const PROVIDERS: u32 = 15;
-/// From this version on `initdb` makes checksums unless it is told not to.
+/// The first major version whose `initdb` enables data checksums by default.
 const CHECKSUMS_BY_THEMSELVES: u32 = 18;
-/// `pg_upgrade` puts the old control file out of the way before both servers share files.
+/// `pg_upgrade` renames the old control file to this before the two versions share files.
 const OUT_OF_THE_WAY: &str = "global/pg_control.old";
 const SHARED: &str = "global/pg_control.shared-with-the-new-version";
-/// Lies in the old data directory while `pg_upgrade` moves files out of it, which it does when the control file is out of the way.
+/// A marker in the old data directory during `pg_upgrade --swap`, which starts moving files once it has renamed the
+/// control file.
 const MOVES: &str = "pgctl-upgrade-moves-files";
-/// Where the moved files are kept, in the old data directory, if that did not come to its end: another copy may not be whole.
+/// The subdirectory of the old data directory that keeps the moved files of an unfinished swap. They may be the only
+/// complete copy.
 const MOVED: &str = "moved-by-pg_upgrade";
-/// Written by `pg_upgrade` where it runs.
+/// A script that `pg_upgrade` writes to its working directory.
 const EXTENSIONS: &str = "update_extensions.sql";
 const REMOVES_THE_OLD_DATA: &str = "delete_old_cluster.sh";
-/// So it says that files can be neither linked nor cloned where the data directories lie.
+/// Part of the message with which `pg_upgrade` reports that the file system can neither link nor clone files.
 const NOT_ON_THIS_DISK: &str = "between old and new data directories";
 /// More than a server has in practice. The control file does not record this setting.
 const MAX_SLOTS: u32 = 4096;
-/// How much of what it found is told, lines for each list.
+/// The maximum number of lines quoted from each of `pg_upgrade`'s report files.
 const FOUND: usize = 5;
-/// The old server is started by `pg_upgrade` as it is configured, and must archive nothing then, nor wait for standbys.
+/// `pg_upgrade` starts the old server with its normal configuration. It must then neither archive nor wait for
+/// standbys.
 const OLD_OPTIONS: &str = "-c archive_mode=off -c synchronous_standby_names=''";
 
-/// What is made, and where.
+/// The target of a conversion: the new version's binaries and directories.
 #[derive(Debug, Clone)]
 pub struct Successor {
     pub major: u32,
-    /// The new version's.
+    /// The directory of the new version's binaries.
     pub programs: PathBuf,
-    /// Where its server looks for it.
+    /// The final path of the new data directory.
     pub data_dir: PathBuf,
-    /// Where the new server's agent keeps its own files.
+    /// The state directory of the new server's agent.
     pub state_dir: PathBuf,
     pub transfer: Transfer,
 }
 
-/// How far a successor has come.
+/// The progress of a conversion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
     Nothing,
-    /// It is empty, and `pg_upgrade --check` may look at it.
+    /// `initdb` has run, so `pg_upgrade --check` is possible.
     Empty,
-    /// It has everything.
+    /// `pg_upgrade` has finished.
     Whole,
-    /// It is where its server looks for it.
+    /// The directory is at its final path.
     InPlace,
 }
 
@@ -74,7 +77,7 @@ impl Successor {
         self.stage(".making")
     }
 
-    /// Of this server's data, as they were at one point of its WAL.
+    /// Returns the path of the copy of this server that is recovered to a fixed LSN.
     pub(crate) fn copy(&self) -> PathBuf {
         self.stage(".copy")
     }
@@ -91,7 +94,7 @@ impl Successor {
         self.stage(".whole")
     }
 
-    /// Whether `pg_upgrade` has begun, and what it made is not in its place.
+    /// Returns whether a conversion has started and its result is not installed yet.
     #[must_use]
     pub fn is_begun(&self) -> bool {
         self.at_work().exists() || self.whole().exists() || self.copy().exists()
@@ -110,10 +113,8 @@ impl Successor {
 }
 
 impl Instance {
-    /// Makes an empty data directory of the new version, such that `pg_upgrade` takes it. This server has to be up.
-    ///
-    /// # Errors
-    /// When the server does not answer, or `initdb` fails.
+    /// Initializes an empty data directory of the new version that is compatible with this server, which must be
+    /// running.
     pub async fn begin_successor(&self, successor: &Successor) -> Result<(), PgError> {
         self.clear_successor(successor).await?;
         let place = successor.making();
@@ -122,7 +123,8 @@ impl Instance {
             .arg("--pgdata")
             .arg(&place)
             .arg(format!("--username={}", self.config().superuser))
-            // Only `pg_upgrade` connects to it like that, in a folder of its own; then this server's rules take the place of these.
+            // Only `pg_upgrade` connects with this, through a private socket directory. This server's entries replace
+            // it afterward.
             .arg("--auth=trust");
         for argument in self.like_this_server(successor.major).await? {
             initdb = initdb.arg(argument);
@@ -139,13 +141,11 @@ impl Instance {
         })?
     }
 
-    /// Options of `initdb` by which a database cluster is like this one: `pg_upgrade` refuses others.
-    ///
-    /// # Errors
-    /// When the server does not answer.
+    /// Returns the `initdb` options that match this server's encoding, locale, checksums and segment size, as
+    /// `pg_upgrade` requires.
     pub async fn like_this_server(&self, major: u32) -> Result<Vec<String>, PgError> {
         let session = self.session(&[], WITHIN).await?;
-        // The name of the last column differs from version to version.
+        // The name of the locale column differs between versions.
         let sql = "SELECT pg_encoding_to_char(encoding), datcollate, datctype, to_jsonb(d) ->> 'datlocprovider', \
                    coalesce(to_jsonb(d) ->> 'datlocale', to_jsonb(d) ->> 'daticulocale') \
                    FROM pg_database d WHERE datname = 'template0'";
@@ -184,27 +184,25 @@ impl Instance {
         Ok(options)
     }
 
-    /// Whether `pg_upgrade` would take both as they are; this server goes on serving.
+    /// Runs `pg_upgrade --check` while this server keeps running.
     ///
     /// # Errors
-    /// [`PgError::Program`] with what it found in its way.
+    ///
+    /// Returns [`PgError::Program`] with the problems that it found.
     pub async fn check_successor(&self, successor: &Successor) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         self.pg_upgrade(successor, data_dir, &successor.empty(), &["--check"])
             .await
     }
 
-    /// Makes the new data directory whole out of a copy of this server's data, which goes on serving.
-    ///
-    /// # Errors
-    /// When it does not come off.
+    /// Converts the copy of this server's data, while this server keeps running.
     pub async fn convert_copy(&self, successor: &Successor) -> Result<(), PgError> {
         let place = successor.at_work();
         rename(&successor.empty(), &place)?;
         self.pg_upgrade(successor, &successor.copy(), &place, &[]).await?;
         self.settle_converted_tablespaces(&place, successor.major)?;
         self.finish_conversion(successor)?;
-        // Nothing else has links to its files, or needs them.
+        // The copy is no longer needed.
         self.remove_tablespaces_of_copy()?;
         remove_tree(&successor.copy())
     }
@@ -216,10 +214,11 @@ impl Instance {
         rename(&place, &successor.whole())
     }
 
-    /// Makes the new data directory whole. Takes as long as `pg_upgrade` does; this server has to be shut down cleanly.
+    /// Converts this server's data directory with `pg_upgrade`. The server must have been shut down cleanly.
     ///
     /// # Errors
-    /// When it does not come off. This server's data are as they were then, or set aside if files were already moved.
+    ///
+    /// After a failure, this server's data directory is unchanged, or set aside if files were already moved.
     pub async fn convert(&self, successor: &Successor) -> Result<(), PgError> {
         self.wait_exit(ENDED_WITHIN).await?;
         let claim = self.claim("upgrade the database", "pg_upgrade")?;
@@ -241,7 +240,7 @@ impl Instance {
         }
         let done = self.pg_upgrade(successor, data_dir, &place, &[]).await;
         if let Err(error) = done {
-            // It may have been killed while it had this server up.
+            // `pg_upgrade` may have been killed while it was running this server.
             self.end_remains()?;
             drop(claim);
             self.take_files_back(successor)?;
@@ -250,10 +249,8 @@ impl Instance {
         self.finish_conversion(successor)
     }
 
-    /// Puts the new data directory where its server looks for it. From then on this server must not start on files that both share.
-    ///
-    /// # Errors
-    /// When files cannot be renamed.
+    /// Moves the converted directory to its final path. From then on this server must not start on shared files, so its
+    /// control file is renamed permanently.
     pub fn hand_over_to(&self, successor: &Successor) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         let control = data_dir.join(OUT_OF_THE_WAY);
@@ -263,10 +260,11 @@ impl Instance {
         rename(&successor.whole(), &successor.data_dir)
     }
 
-    /// Removes what is left of an attempt, and has this server's files as they were.
+    /// Removes the leftovers of an attempt, and makes this server's data directory usable again if possible.
     ///
     /// # Errors
-    /// When what an earlier agent has started does not end, or files cannot be renamed or removed.
+    ///
+    /// Fails if processes that an earlier agent started do not exit, or on an I/O error.
     pub async fn clear_successor(&self, successor: &Successor) -> Result<(), PgError> {
         let (instance, successor) = (self.clone(), successor.clone());
         let clearing = tokio::task::spawn_blocking(move || {
@@ -279,7 +277,7 @@ impl Instance {
             ];
             let places: Vec<PathBuf> = places.into_iter().filter(|place| place.exists()).collect();
             for place in &places {
-                // By what runs there, and not by what the new agent knows of its server.
+                // Identify the processes by this directory, not by the new agent's record of its server.
                 let killer = TreeKiller::of("pg_upgrade", &instance.config().node_name, place, place);
                 killer.kill(WITHIN).map_err(|failed| PgError::Unusable {
                     path: place.clone(),
@@ -299,10 +297,8 @@ impl Instance {
         })?
     }
 
-    /// Removes all of a successor that was given up. Data that it has shared are set aside: nobody can start on them.
-    ///
-    /// # Errors
-    /// When something cannot be removed or renamed.
+    /// Removes the files of an aborted upgrade. If the old data directory shared files with the new server, it is
+    /// unusable and is set aside.
     pub async fn give_successor_up(&self, successor: &Successor) -> Result<(), PgError> {
         self.clear_successor(successor).await?;
         self.remove_tablespaces_of(&successor.data_dir, successor.major)?;
@@ -317,8 +313,11 @@ impl Instance {
         Ok(())
     }
 
-    /// The new server has never started on shared files as long as the control file has the name that `pg_upgrade` gave it. Where files were
-    /// moved instead, this server has lost them: its node is one whose disk was emptied, and another takes over.
+    /// Restores the old control file after an unfinished `pg_upgrade`. While it has the name that `pg_upgrade` gave it,
+    /// the new server has never started on shared files.
+    ///
+    /// If `--swap` has moved files, the old data directory is incomplete and is set aside instead. The node then counts
+    /// as having an empty disk, and another one takes over.
     fn take_files_back(&self, successor: &Successor) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         let (control, aside) = (data_dir.join("global/pg_control"), data_dir.join(OUT_OF_THE_WAY));
@@ -344,10 +343,8 @@ impl Instance {
         durable_file::remove(&moves)
     }
 
-    /// What `pg_upgrade` leaves to be done once the new server serves: newer versions of extensions, and statistics.
-    ///
-    /// # Errors
-    /// When a program fails.
+    /// Updates the extensions and analyzes the databases, which `pg_upgrade` leaves to be done on the running new
+    /// server.
     pub async fn finish_successor(&self, successor: &Successor, port: u16) -> Result<(), PgError> {
         let reaches = |program: Program| {
             program
@@ -356,7 +353,7 @@ impl Instance {
                 .arg(format!("--port={port}"))
                 .arg(format!("--username={}", self.config().superuser))
                 .arg("--no-password")
-                // The guard of the schema lets it through.
+                // This name is exempt from the event triggers that freeze the schema.
                 .env("PGAPPNAME", "pgctl-upgrade".to_owned())
         };
         let extensions = successor.data_dir.join(EXTENSIONS);
@@ -407,7 +404,7 @@ impl Instance {
             .arg(format!("--old-options={OLD_OPTIONS}"))
             .arg(format!("--new-options={limits}"))
             .arg(format!("--old-port={}", config.port))
-            // No server listens there: both are reached in the folder where the program runs.
+            // The port is only a name here: both servers are reached through sockets in the working directory.
             .arg(format!("--new-port={}", config.port ^ 1))
             .arg(format!("--username={}", config.superuser))
             .arg(format!("--jobs={jobs}"));
@@ -443,13 +440,13 @@ impl Instance {
     }
 }
 
-/// What `pg_upgrade` has found, which it writes into files.
+/// Collects the details of a failure from the files that `pg_upgrade` has written.
 fn lists(place: &Path) -> String {
     let entries = |folder: PathBuf| {
         let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
         entries.map(|entry| entry.path())
     };
-    // One folder for each run, named after its time.
+    // Each run has a directory named after its start time.
     let Some(newest) = entries(place.join("pg_upgrade_output.d")).max() else {
         return String::new();
     };

@@ -81,7 +81,7 @@ pub(crate) fn operator_files(data_dir: &Path) -> Result<Files, PgError> {
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 directories.push_back(name);
             } else if path.metadata().is_ok_and(is_small_file) {
-                // What the server's account cannot read, the server does not use.
+                // Skip files that the server's account cannot read, because the server cannot use them.
                 files.extend(os_account::read(&path).ok().map(|content| (name, content)));
             }
         }

@@ -45,10 +45,8 @@ impl Instance {
         Ok(session.text("check a role", &sql, within).await?.as_deref() == Some("1"))
     }
 
-    /// Returns the errors that the upgrade would meet. `least` are the parameters that it raises.
-    ///
-    /// # Errors
-    /// When the temporary directory cannot be created or removed.
+    /// Returns the errors that the upgrade would encounter. `least` has the minimum values of the parameters that it
+    /// raises.
     pub async fn rehearse(
         &self,
         successor: &Successor,
@@ -147,7 +145,8 @@ impl Instance {
         Ok(errors)
     }
 
-    /// The agent leaves out the settings that the new version lacks, and so does this.
+    /// Writes the temporary server's configuration. As in a real upgrade, settings that the new version lacks are
+    /// omitted.
     fn configure_rehearsal(
         &self,
         place: &Path,
@@ -183,7 +182,7 @@ impl Instance {
         durable_file::replace(&place.join("postgresql.conf"), text, 0o600).map(drop)
     }
 
-    /// Also removes what an interrupted rehearsal has left.
+    /// Kills the temporary server and removes its directory, including the leftovers of an interrupted rehearsal.
     async fn remove_rehearsal(&self, place: &Path) -> Result<(), PgError> {
         let place = place.to_owned();
         self.off_thread(move |instance| {

@@ -1,4 +1,4 @@
-//! The operating system's user that the server runs as.
+//! The operating system account that runs the server.
 
 use crate::configuration::environment::Environment;
 use crate::{InstanceConfig, PgError};
@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Who owns the server's files and processes.
+/// The owner of the server's files and processes.
 #[derive(Clone, Debug)]
 pub struct Account {
     pub name: String,
@@ -21,8 +21,10 @@ pub struct Account {
 }
 
 impl Account {
-    /// The agent's own user unless the agent is root, because PostgreSQL refuses to run as root: then the configured
-    /// one, else `postgres`, else the owner of the data directory. Registers the user with [`os_account`].
+    /// Chooses the account and registers it with [`os_account`].
+    ///
+    /// This is the agent's own user, unless the agent is root, as which PostgreSQL refuses to run. Then it is the
+    /// configured user, else `postgres`, else the owner of the data directory.
     pub fn resolve(config: &InstanceConfig) -> Result<Account, PgError> {
         let wrong = |why: String| PgError::Setting {
             name: "os_user".to_owned(),
@@ -86,7 +88,8 @@ impl Account {
         })
     }
 
-    /// Whether this user may pass through (or, with `write`, also put files into) a folder with that owner and mode.
+    /// Returns whether this user may traverse a directory with this owner and mode and, with `write`, also create files
+    /// in it.
     pub fn may_enter(&self, folder: &std::fs::Metadata, write: bool) -> bool {
         let wanted = if write { 0o3 } else { 0o1 };
         let mode = folder.mode();

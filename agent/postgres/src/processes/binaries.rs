@@ -1,20 +1,20 @@
-//! Finding the server's programs.
+//! Locates the PostgreSQL binaries.
 
 use crate::PgError;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-/// The major versions whose control file and behaviour are known here.
+/// The supported major versions.
 pub const SUPPORTED: std::ops::RangeInclusive<u32> = agent_core::pg::SUPPORTED_VERSIONS;
 
-/// Where distributions put the server's programs: a folder per major version between the two parts.
+/// Where distributions install the binaries, as `ROOT/<major version>/LEAF`.
 const PLACES: [(&str, &str); 3] = [
     ("/usr/lib/postgresql", "bin"),
     ("/usr/lib64/pgsql", "bin"),
     ("/opt/pgsql", "bin"),
 ];
 
-/// One installation of the server's programs.
+/// One installation of the PostgreSQL binaries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Binaries {
     dir: PathBuf,
@@ -22,7 +22,8 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// Takes `dir` if it is given, else the installation for the data directory's version, else the newest.
+    /// Uses `dir` if it is given. Otherwise finds the newest installation that matches the data directory's version, or
+    /// the newest of all if there is no data.
     pub fn find(dir: Option<&Path>, data_dir: &Path) -> Result<Binaries, PgError> {
         let wanted = data_version(data_dir);
         let candidates = dir.map_or_else(candidates, |dir| vec![dir.to_owned()]);
@@ -59,7 +60,7 @@ impl Binaries {
         }
     }
 
-    /// Asks the `postgres` in `dir` for its version; `None` where there is none that answers.
+    /// Runs `postgres --version` in `dir`. Returns `None` if that fails.
     pub(crate) fn inspect(dir: &Path) -> Option<Binaries> {
         let output = os_account::command(&dir.join("postgres"), |_| {})
             .arg("--version")
@@ -73,7 +74,7 @@ impl Binaries {
         })
     }
 
-    /// The path of one of the programs.
+    /// Returns the path of the binary `name`.
     pub fn program(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
@@ -93,10 +94,11 @@ impl Binaries {
     }
 }
 
-/// The folder with the programs of a major version: `dir` where it is given, else the newest that is installed.
+/// Returns the binary directory of a major version: `dir` if it is given, or else the newest installation.
 ///
 /// # Errors
-/// There are none, or `dir` has another version.
+///
+/// Fails if there is none, or if `dir` has another version.
 pub fn find_programs(dir: Option<&Path>, major: u32) -> Result<PathBuf, PgError> {
     let looked = dir.map_or_else(candidates, |dir| vec![dir.to_owned()]);
     let found = looked.iter().filter_map(|dir| Binaries::inspect(dir));
@@ -111,7 +113,7 @@ pub fn find_programs(dir: Option<&Path>, major: u32) -> Result<PathBuf, PgError>
     })
 }
 
-/// The major version that made a data directory, if it says so.
+/// Reads a data directory's major version from `PG_VERSION`.
 pub(crate) fn data_version(data_dir: &Path) -> Option<u32> {
     os_account::managed::read_to_string(data_dir.join("PG_VERSION"))
         .ok()?
@@ -139,13 +141,13 @@ fn candidates() -> Vec<PathBuf> {
     dirs
 }
 
-/// Where the `postgres` in `dir` really lies: people link the one or other program into `/usr/local/bin`, and the rest is not there.
+/// Resolves symbolic links to the `postgres` in `dir`. Often only some binaries are linked into `/usr/local/bin`.
 fn behind_links(dir: &Path) -> Option<PathBuf> {
     let program = dir.join("postgres").canonicalize().ok()?;
     program.parent().map(Path::to_owned)
 }
 
-/// Reads `postgres (PostgreSQL) 15.18 (Debian 15.18-1)`; pre-releases such as `19rc1` count as minor 0.
+/// Parses `postgres (PostgreSQL) 15.18 (Debian 15.18-1)`. A prerelease such as `19rc1` has minor version 0.
 fn parse_version(said: &str) -> Option<u32> {
     let number = said
         .strip_prefix("postgres (PostgreSQL) ")?
@@ -176,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_link_to_the_server_leads_to_all_of_its_programs() {
-        let [programs, links] = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
+        let [programs, links] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
         let real = programs.path().canonicalize().expect("it is there");
         std::fs::write(real.join("postgres"), "").expect("writable");
         std::os::unix::fs::symlink(real.join("postgres"), links.path().join("postgres")).expect("a link");
@@ -186,7 +188,7 @@ mod tests {
 
     #[test]
     fn names_the_folders_it_looked_into() {
-        let empty = tempfile::tempdir().expect("a folder");
+        let empty = tempfile::tempdir().expect("a directory");
         let error = Binaries::find(Some(empty.path()), Path::new("/nowhere")).expect_err("no programs");
         assert!(
             error.to_string().contains(&empty.path().display().to_string()),

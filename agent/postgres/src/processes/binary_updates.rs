@@ -1,4 +1,4 @@
-//! A package upgrade replaces the server's programs while it runs. It goes on as it is, and is of the new version when it starts again.
+//! Detects a minor update of the binaries under a running server, which takes effect at its next start.
 
 use crate::Instance;
 use crate::processes::binaries::Binaries;
@@ -6,10 +6,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// What tells one file of a name from the next.
+/// The inode, size and modification time of a file.
 type Stamp = (u64, u64, i64);
 
-/// The version of the programs on disk, as they were last seen.
+/// The last seen version of the binaries on disk.
 #[derive(Debug, Default)]
 pub(crate) struct Installed(Mutex<Option<(Stamp, u32)>>);
 
@@ -18,10 +18,10 @@ impl Installed {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks the program for its version, if it is another than the last time.
+    /// Runs the binary to read its version, if the file has changed.
     fn look(&self, dir: &Path) {
         let Ok(file) = std::fs::metadata(dir.join("postgres")) else {
-            // In the middle of an upgrade there is none.
+            // The file can be missing during a package upgrade.
             return;
         };
         let stamp = (file.ino(), file.size(), file.mtime());
@@ -35,10 +35,11 @@ impl Installed {
 }
 
 impl Instance {
-    /// The version that a server of version `runs` would have after a restart, in words; `None` where it is the same.
+    /// Describes the version that a server of version `runs` would have after a restart. Returns `None` if it is the
+    /// same.
     pub(crate) fn newer_programs(&self, runs: u32) -> Option<String> {
         let instance = self.clone();
-        // The next look hears of it: this one waits for no disk.
+        // Refresh in the background for the next observation, so that this one does not wait for a disk.
         tokio::spawn(async move {
             let looking = instance.clone();
             let dir = instance.binaries().dir().to_owned();

@@ -1,8 +1,8 @@
-//! A control group of the server's own, so that one write ends all of its processes at once.
+//! A dedicated control group for the server, so that one write kills all its processes.
 //!
-//! Under systemd it lies below the group of the agent's unit, which delegates that (`Delegate=yes`): what the unit allows in memory
-//! and time holds for the server as well, and a restart of the agent leaves it alone. No controller is enabled for it, so that
-//! the agent may stay in the group above, where systemd starts the next one.
+//! Under systemd it is a child of the agent's unit, which needs `Delegate=yes`. The unit's resource limits then also
+//! apply to the server, and an agent restart does not affect it. No controller is enabled, so that the agent may stay
+//! in the parent group, where systemd starts it.
 
 use agent_ports::service_manager;
 use serde::{Deserialize, Serialize};
@@ -13,16 +13,18 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// A cgroup v2 group that holds one server and nothing else.
+/// A cgroup v2 group that contains one server and nothing else.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cgroup {
     dir: PathBuf,
 }
 
 impl Cgroup {
-    /// Creates `pgctl/<cluster>-<node>-<digest of the data directory's place>` in the part of the unified hierarchy that is
-    /// ours, or finds it there. `None` where there is no such hierarchy or no such part: the walk over the process table
-    /// serves then. The digest keeps apart two servers of one name on one machine, since a group is killed as a whole.
+    /// Creates or finds `pgctl/<cluster>-<node>-<digest of the data directory's location>` in the agent's part of the
+    /// unified hierarchy.
+    ///
+    /// Returns `None` if that is not possible; kills then rely on scanning the process table. The digest separates two
+    /// servers with the same name on one host, because a group is killed as a whole.
     pub fn prepare(cluster: &str, node: &str, data_dir: &Path) -> Option<Cgroup> {
         let parent = data_dir.parent()?;
         let folder = std::fs::metadata(parent).ok()?;
@@ -39,10 +41,10 @@ impl Cgroup {
         (group.entrance().is_some() && group.dir.join("cgroup.kill").exists()).then_some(group)
     }
 
-    /// The file that a process writes `0` to in order to enter; the group is made if it is not there.
+    /// Opens `cgroup.procs`, to which a process writes `0` to join the group. Creates the group if necessary.
     pub fn entrance(&self) -> Option<File> {
         std::fs::create_dir_all(&self.dir).ok()?;
-        // A server that was killed while frozen may have left the group so.
+        // A server that was killed while frozen may have left the group frozen.
         if self.members().is_ok_and(|members| members.is_empty()) {
             let _ = self.set_frozen(false);
         }
@@ -52,7 +54,7 @@ impl Cgroup {
             .ok()
     }
 
-    /// Sends SIGKILL to every process in the group, forks under way included.
+    /// Sends SIGKILL to every process in the group, including forks in progress.
     pub fn kill(&self) -> std::io::Result<()> {
         std::fs::write(self.dir.join("cgroup.kill"), "1")
     }
@@ -62,10 +64,11 @@ impl Cgroup {
         std::fs::write(self.dir.join("cgroup.freeze"), if is_frozen { "1" } else { "0" })
     }
 
-    /// The processes in the group; none where the group is gone, for only an empty one can be removed.
+    /// Returns the processes in the group. A missing group has none, because only an empty group can be removed.
     ///
     /// # Errors
-    /// If it cannot be read: that is no sign that it is empty.
+    ///
+    /// A read error must not be taken to mean that the group is empty.
     pub fn members(&self) -> std::io::Result<Vec<i32>> {
         match std::fs::read_to_string(self.dir.join("cgroup.procs")) {
             Ok(content) => Ok(content.lines().filter_map(|line| line.parse().ok()).collect()),
@@ -74,25 +77,25 @@ impl Cgroup {
         }
     }
 
-    /// The group that holds the server with this postmaster: this one, or the one of the same name that an agent before this
-    /// one has made elsewhere.
+    /// Returns the group of this name that contains `postmaster`. An earlier agent may have created it elsewhere in the
+    /// hierarchy.
     pub fn around(&self, postmaster: i32) -> Option<Cgroup> {
         let dir = mount()?.group_of(&format!("/proc/{postmaster}/cgroup"))?;
         (dir.file_name() == self.dir.file_name()).then_some(Cgroup { dir })
     }
 
-    /// Removes the group if it is empty; [`Cgroup::entrance`] makes it again.
+    /// Removes the group if it is empty. [`Cgroup::entrance`] creates it again.
     pub fn dissolve(&self) {
-        // One that is still in use, or gone, is no trouble.
+        // It is not an error if the group is in use or already removed.
         if std::fs::remove_dir(&self.dir).is_ok() {
-            // The folder that all servers of this machine share goes with the last of them.
+            // The parent is shared by all servers on this host, so this succeeds only for the last one.
             let _ = self.dir.parent().map(std::fs::remove_dir);
         }
     }
 }
 
-/// The part of the hierarchy in which the agent may make groups: all of it where no systemd keeps it, else what lies below the
-/// unit that this process runs in, if that is left to the unit.
+/// Returns the part of the hierarchy in which the agent may create groups: all of it without systemd, or else the
+/// agent's unit if it is delegated.
 fn ours() -> Option<PathBuf> {
     let mount = mount()?;
     if !service_manager::is_there() {
@@ -103,7 +106,7 @@ fn ours() -> Option<PathBuf> {
     (is_marked_as_delegated(&unit) || service_manager::delegates_to(&name)).then_some(unit)
 }
 
-/// The group of the unit that `group` belongs to, and the unit's name.
+/// Returns the group and name of the systemd unit that contains `group`.
 fn unit_of(group: &Path) -> Option<(PathBuf, String)> {
     group.ancestors().find_map(|dir| {
         let name = dir.file_name()?.to_str()?;
@@ -112,14 +115,14 @@ fn unit_of(group: &Path) -> Option<(PathBuf, String)> {
     })
 }
 
-/// systemd 251 and later leave this mark for everybody to read; those before have to be asked.
+/// Checks the `user.delegate` attribute, which systemd 251 and later set. Older versions have to be queried.
 #[allow(unsafe_code)]
 fn is_marked_as_delegated(unit: &Path) -> bool {
     let Ok(path) = CString::new(unit.as_os_str().as_bytes()) else {
         return false;
     };
     let mut value = [0_u8; 1];
-    // SAFETY: two strings that end with a NUL byte, and a buffer of the length that is given.
+    // SAFETY: both strings are NUL-terminated, and the buffer has the given length.
     let length = unsafe {
         libc::getxattr(
             path.as_ptr(),
@@ -131,16 +134,16 @@ fn is_marked_as_delegated(unit: &Path) -> bool {
     length == 1 && value == *b"1"
 }
 
-/// The unified hierarchy, as it is mounted.
+/// The mount of the unified hierarchy.
 #[derive(Debug, PartialEq, Eq)]
 struct Mount {
     place: PathBuf,
-    /// Which of its groups is seen there as the topmost.
+    /// The group that appears at the mount point.
     root: PathBuf,
 }
 
 impl Mount {
-    /// The group that a file such as `/proc/self/cgroup` names.
+    /// Returns the directory of the group that a file such as `/proc/self/cgroup` names.
     fn group_of(&self, file: &str) -> Option<PathBuf> {
         let content = std::fs::read_to_string(file).ok()?;
         let group = content.lines().find_map(|line| line.strip_prefix("0::"))?;
@@ -162,7 +165,7 @@ fn parse_mounts(mountinfo: &str) -> Option<Mount> {
     })
 }
 
-/// The kernel writes blanks, tabs, line breaks and backslashes as three octal digits.
+/// Decodes the octal escapes with which the kernel writes spaces, tabs, line breaks and backslashes.
 fn unescaped(place: &str) -> String {
     [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")]
         .iter()

@@ -12,20 +12,20 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// What tells the processes of one server from all others, for as long as the machine is up.
+/// Identifies the processes of one server until the machine reboots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ServerId {
-    /// Its postmaster, and when that was started, in clock ticks since the machine was.
+    /// The postmaster's process ID and, in the next field, its start time in clock ticks since boot.
     pub pid: i32,
     pub started: u64,
-    /// The data directory that it works in, wherever that is now.
+    /// The identity of the server's data directory, wherever it is now.
     pub folder: FolderId,
-    /// The control group that holds all of its processes, if it was started in one.
+    /// The control group that contains all its processes, if it was started in one.
     pub group: Option<Cgroup>,
 }
 
 impl ServerId {
-    /// The postmaster, while it lives.
+    /// Returns the postmaster, if it is still alive.
     pub fn postmaster(&self) -> Option<Process> {
         Process::read(self.pid).filter(|process| process.started == self.started && process.is_alive())
     }
@@ -33,12 +33,12 @@ impl ServerId {
 
 #[derive(Serialize, Deserialize)]
 struct Record {
-    /// The start of the machine that all of it is about.
+    /// The boot ID for which the record is valid.
     boot: String,
     servers: Vec<ServerId>,
 }
 
-/// The file.
+/// The location of `server-identity.json`.
 #[derive(Clone, Debug)]
 pub(crate) struct IdentityFile {
     path: PathBuf,
@@ -51,13 +51,13 @@ impl IdentityFile {
         }
     }
 
-    /// The servers that may have processes now. None has where the machine was started anew since; `None` where it is
-    /// not known: there is no file, or it is damaged.
+    /// Returns the servers that may have processes; none after a reboot. Returns `None` if that is unknown, because the
+    /// file is missing or damaged.
     pub fn load(&self) -> Option<Vec<ServerId>> {
         read(&std::fs::read(&self.path).ok()?, &boot_id().ok()?)
     }
 
-    /// Keeps them; on return they are on the disk.
+    /// Stores the list durably.
     pub fn store(&self, servers: &[ServerId]) -> io::Result<()> {
         let record = Record {
             boot: boot_id()?,
@@ -82,7 +82,7 @@ fn read(bytes: &[u8], boot: &str) -> Option<Vec<ServerId>> {
     })
 }
 
-/// The name that the kernel gives to this start of the machine.
+/// Returns the kernel's ID of the current boot.
 fn boot_id() -> io::Result<String> {
     let name = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     Ok(name.trim().to_owned())
@@ -97,7 +97,7 @@ mod tests {
         ServerId {
             pid: 4242,
             started: 98_765,
-            folder: FolderId::of(Path::new("/")).expect("a folder"),
+            folder: FolderId::of(Path::new("/")).expect("a directory"),
             group: None,
         }
     }
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn the_next_agent_looks_for_the_same_servers() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let file = IdentityFile::new(dir.path());
         assert_eq!(file.load(), None, "without a file nothing is known");
         file.store(&[server()]).expect("written");

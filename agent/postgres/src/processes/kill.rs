@@ -1,10 +1,10 @@
-//! Ending every process of a server, and only of that server.
+//! Kills every process of a server, and no other process.
 //!
-//! Ending the postmaster alone is no fence: a backend that runs a procedure with COMMIT in it goes on committing
-//! after its postmaster is gone, for as long as the procedure lasts.
+//! Killing only the postmaster is not a fence: a backend that runs a procedure with `COMMIT` keeps committing until the
+//! procedure ends.
 //!
-//! One strike, then sleep: a process that was killed needs a processor to end, and whoever looks for it again and again takes
-//! that away from it.
+//! The killer sends its signals and then sleeps. A killed process needs CPU time to exit, and busy polling would starve
+//! it.
 
 use crate::processes::cgroup::Cgroup;
 use crate::processes::pidfd;
@@ -18,45 +18,46 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How many processes are waited for at a time: each takes a descriptor.
+/// The most processes that are waited for at once. Each needs a file descriptor.
 const HELD: usize = 256;
-/// The pause before another look where there is nothing to wait for.
+/// The pause before another scan if there is no process to wait for.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Ends every process of an instance. Synchronous, without tokio and without the disk, for the lease thread.
+/// Kills every process of an instance. It is synchronous and uses neither tokio nor a disk, so that the lease thread
+/// can rely on it.
 #[derive(Clone, Debug)]
 pub struct TreeKiller {
     pub(super) target: Arc<KillTarget>,
 }
 
-/// What [`TreeKiller::kill`] has ended.
+/// The result of [`TreeKiller::kill`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KillReport {
-    /// The processes that were there, by id.
+    /// The IDs of the killed processes.
     pub killed: Vec<i32>,
-    /// When the last of them had been sent SIGKILL. None runs code of its own after that, though without a free processor it may
-    /// take its time to end.
+    /// When the last process was sent SIGKILL. None runs user code after that, although exiting may take longer without
+    /// a free CPU.
     pub struck: Duration,
-    /// How long it took until the last one was gone.
+    /// How long it took until the last process had exited.
     pub took: Duration,
 }
 
-/// Why there is no proof that the server has ended.
+/// Why there is no proof that the server has stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum KillFailed {
-    /// Some processes outlived the deadline, as one in uninterruptible sleep does.
+    /// Some processes outlived the deadline, for example in uninterruptible sleep.
     #[error(
         "processes {} did not exit in time; assume that the server can write until they exit, and check \
          what they are waiting for with \"ps -o pid,stat,wchan -p PID\"", pid_list(.0)
     )]
     Survivors(Vec<i32>),
-    /// The kernel did not tell which processes there are.
+    /// The process table could not be read.
     #[error(
         "could not read the process table: {0}; check that /proc is mounted and that file descriptors \
          are available"
     )]
     Unseen(std::io::Error),
-    /// None was found, and nobody knows what to look for.
+    /// No process was found, but the server's identity is unknown, so that proves nothing.
     #[error(
         "cannot confirm that the server is stopped: no server process was found, but this agent has not \
          started or adopted a server since boot; the lease must expire instead, and the next server \
@@ -70,17 +71,18 @@ impl TreeKiller {
         TreeKiller { target }
     }
 
-    /// For the server that the agent of `state_dir` has on `data_dir`.
+    /// Creates a killer for the server on `data_dir` whose agent uses `state_dir`.
     #[must_use]
     pub fn of(cluster: &str, node: &str, data_dir: &Path, state_dir: &Path) -> TreeKiller {
         let cgroup = Cgroup::prepare(cluster, node, data_dir);
         TreeKiller::new(Arc::new(KillTarget::new(data_dir, cgroup, state_dir)))
     }
 
-    /// [`TreeKiller::kill`] with a proof: what was ended is a server that is known.
+    /// Like [`TreeKiller::kill`], but also requires that the server's identity is known.
     ///
     /// # Errors
-    /// If it is not certain that no server of this node can write.
+    ///
+    /// Fails unless it is certain that no server of this node can write.
     pub fn fence(&self, deadline: Duration) -> Result<KillReport, KillFailed> {
         if Rule::WholeTreeIsEnded.is_off() {
             let first = self.target.processes().unwrap_or_default().into_iter().take(1);
@@ -98,25 +100,26 @@ impl TreeKiller {
         }
     }
 
-    /// Whether nothing is left of the server but what never answers a client: so it is when it has noted in its control file
-    /// that it is shut down, and its archiver, its walsenders and the postmaster still finish.
+    /// Returns whether no remaining process of the server can reply to a client. That is the case after a shutdown
+    /// checkpoint, while the archiver, the WAL senders and the postmaster finish.
     #[must_use]
     pub fn only_finishes(&self) -> bool {
         let left = self.target.processes();
         self.target.is_identified() && left.is_ok_and(|left| !left.iter().any(Process::answers_clients))
     }
 
-    /// Looks up afresh what is to be looked for, and says how many processes a kill would end.
+    /// Reloads the server's identity, and returns how many processes a kill would affect.
     #[must_use]
     pub fn look_up(&self) -> usize {
         self.target.refresh();
         self.target.processes().map_or(0, |found| found.len())
     }
 
-    /// Sends SIGKILL to every process of the instance, orphans without a postmaster included, until none is left.
+    /// Sends SIGKILL to every process of the instance, including orphans of a dead postmaster, until none is left.
     ///
     /// # Errors
-    /// [`KillFailed`] says what was still alive after `deadline`.
+    ///
+    /// [`KillFailed`] lists the processes that were still alive after `deadline`.
     pub fn kill(&self, deadline: Duration) -> Result<KillReport, KillFailed> {
         let begun = Instant::now();
         self.target.note_strike();
@@ -130,8 +133,8 @@ impl TreeKiller {
                 let took = begun.elapsed();
                 return Ok(KillReport { killed, struck, took });
             }
-            // The postmaster comes first, so that nothing new is forked from it; what its children forked meanwhile
-            // is found by the next look.
+            // The postmaster comes first, so that it forks nothing more. The next scan finds anything that its children
+            // forked meanwhile.
             let mut held: Vec<OwnedFd> = Vec::new();
             let before = killed.len();
             for process in found.iter().flatten() {
@@ -148,7 +151,7 @@ impl TreeKiller {
             if held.is_empty() {
                 std::thread::sleep(PAUSE.min(left()));
             }
-            // One after the other: when the first is gone, most of the others are.
+            // Waiting sequentially is enough: when the first has exited, so have most others.
             let _all_gone = held.iter().all(|process| pidfd::wait(process, left()));
             if left().is_zero() {
                 let survivors = found.map_err(KillFailed::Unseen)?;
@@ -162,7 +165,8 @@ impl TreeKiller {
         }
     }
 
-    /// What can be struck without a look at the table: whole control groups, and postmasters.
+    /// Kills what can be reached without scanning the process table: control groups and postmasters. Returns their
+    /// process IDs.
     fn strike_at_once(&self) -> Vec<i32> {
         let mut struck = Vec::new();
         for group in self.target.groups() {
@@ -170,7 +174,7 @@ impl TreeKiller {
             if members.as_ref().is_ok_and(Vec::is_empty) {
                 continue;
             }
-            // Whatever this cannot reach, the look at the table does.
+            // If this fails, the scan of the process table finds the processes.
             if group.kill().is_ok() {
                 struck.extend(members.unwrap_or_default());
             }
@@ -185,14 +189,14 @@ impl TreeKiller {
     }
 }
 
-/// SIGKILL to exactly this process: the descriptor is opened first and the identity checked after, so that a
-/// successor under the same id is never hit. The descriptor tells when it has ended.
+/// Sends SIGKILL to exactly this process, and returns a pidfd that signals its exit. The identity is checked after the
+/// pidfd is opened, so a process that reuses the ID is never hit.
 fn strike(process: &Process) -> Option<OwnedFd> {
     let fd = pidfd::open(process.pid).ok()?;
     if !process.still_alive() {
         return None;
     }
-    // A process that may not be signalled shows as a survivor.
+    // A process that cannot be signaled is reported as a survivor.
     let _ = pidfd::signal(&fd, Signal::SIGKILL);
     Some(fd)
 }

@@ -1,4 +1,4 @@
-//! Process file descriptors: a hold on one process that its successor under the same id can never inherit.
+//! Process file descriptors (pidfds). Unlike a process ID, a pidfd never comes to refer to another process.
 
 use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::signal::Signal;
@@ -10,10 +10,10 @@ use std::time::Duration;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// Opens a descriptor for `pid`. It becomes readable the moment that process ends.
+/// Opens a pidfd for `pid`. It becomes readable when the process exits.
 #[allow(unsafe_code)]
 pub fn open(pid: i32) -> io::Result<OwnedFd> {
-    // SAFETY: the call takes two integers, and a non-negative result is a descriptor that nobody else owns.
+    // SAFETY: the call takes two integers, and a non-negative result is a new descriptor with no other owner.
     unsafe {
         let fd = libc::syscall(libc::SYS_pidfd_open, pid, 0);
         if fd < 0 {
@@ -24,20 +24,20 @@ pub fn open(pid: i32) -> io::Result<OwnedFd> {
     }
 }
 
-/// Hands `fd` to the reactor, which tells when the process has ended.
+/// Registers `fd` with the tokio reactor, to await the exit of its process.
 #[allow(unsafe_code)]
 pub fn watch(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: an OwnedFd stays open and the same for as long as the AsyncFd owns it.
+    // SAFETY: an `OwnedFd` stays open and unchanged for as long as the `AsyncFd` owns it.
     unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }.map_err(io::Error::from)
 }
 
-/// Sleeps until the process behind `fd` has ended, or for so long; says whether it has.
+/// Waits up to `at_most` for the process to exit. Returns whether it has.
 pub fn wait(fd: &OwnedFd, at_most: Duration) -> bool {
     let mut polled = [PollFd::new(fd.as_fd(), PollFlags::POLLIN)];
     ppoll(&mut polled, Some(TimeSpec::from_duration(at_most)), None).is_ok_and(|ready| ready > 0)
 }
 
-/// Sends `signal` to the process behind `fd`.
+/// Sends `signal` to the process.
 #[allow(unsafe_code)]
 pub fn signal(fd: &OwnedFd, signal: Signal) -> io::Result<()> {
     let no_info = std::ptr::null::<libc::siginfo_t>();
@@ -58,7 +58,7 @@ pub fn signal(fd: &OwnedFd, signal: Signal) -> io::Result<()> {
     }
 }
 
-/// How the process ended, if it is a child of ours and has ended; takes it off the process table.
+/// Reaps the process and returns its status, if it is our child and has exited.
 pub fn reap(fd: &OwnedFd) -> Option<WaitStatus> {
     match waitid(Id::PIDFd(fd.as_fd()), WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG) {
         Ok(WaitStatus::StillAlive) | Err(_) => None,

@@ -1,4 +1,4 @@
-//! The postmaster as a process: starting it apart from the agent, finding it again, learning of its death.
+//! Starts the postmaster detached from the agent, adopts a running one, and detects its exit.
 
 use crate::processes::proc_table::{FolderId, Process, find_postmaster, is_postmaster};
 use crate::processes::target::KillTarget;
@@ -19,31 +19,31 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// How many of the last bytes of the log to show when a server has died.
+/// How much of the end of the log is searched after a server has died.
 const TAIL: usize = 64 << 10;
 const TAIL_LINES: usize = 5;
-/// How long the disk may take to note which server was found, before the agent goes on without.
+/// How long to wait for an adopted server's identity to be recorded before continuing in the background.
 const NOTED_WITHIN: Duration = Duration::from_secs(1);
-/// A start has lasted when the server has run for so long.
+/// An unexpected exit before this uptime counts as a crash.
 const LASTS_AFTER: Duration = Duration::from_secs(30);
 
-/// The postmaster that is known to run, if any.
+/// Tracks the running postmaster, if any.
 pub struct ServerProcess {
     target: Arc<KillTarget>,
     sender: watch::Sender<Option<i32>>,
     current: Mutex<Option<Arc<Postmaster>>>,
     last_end: Mutex<Option<String>>,
-    /// How often a server ended soon after its start, without anybody having told or made it to.
+    /// How often a server exited unexpectedly soon after its start.
     crashes: AtomicU64,
 }
 
-/// A postmaster that cannot be mistaken for another process.
+/// A handle to a postmaster that cannot be confused with another process.
 pub struct Postmaster {
     pub pid: i32,
     fd: OwnedFd,
-    /// It was told to end.
+    /// Whether a shutdown was requested.
     stopping: AtomicBool,
-    /// When we started it; `None` if it was found running.
+    /// When the agent started it. `None` if it was adopted.
     started: Option<Instant>,
 }
 
@@ -91,7 +91,7 @@ impl ServerProcess {
         self.current().map(|postmaster| postmaster.pid)
     }
 
-    /// How the last server ended, if nobody had told it to.
+    /// Describes how the last server exited, if that was unexpected.
     pub fn last_end(&self) -> Option<String> {
         self.last_end
             .lock()
@@ -99,12 +99,12 @@ impl ServerProcess {
             .clone()
     }
 
-    /// How often a server ended soon after its start, without anybody having told or made it to.
+    /// Returns how often a server exited unexpectedly soon after its start.
     pub fn crashes(&self) -> u64 {
         self.crashes.load(Ordering::SeqCst)
     }
 
-    /// Takes `pid` under watch if it still is the process that `holds` says; false if it is gone or another one.
+    /// Starts monitoring `pid`, if `holds` confirms that it is still the expected process. Returns false otherwise.
     fn take(
         self: &Arc<Self>,
         pid: i32,
@@ -116,7 +116,7 @@ impl ServerProcess {
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => return Ok(false),
             Err(error) => return Err(error),
         };
-        // Checked after the descriptor was opened: from here on no other process can take its place unnoticed.
+        // Check only after opening the pidfd, which pins the process's identity.
         if !holds() {
             return Ok(false);
         }
@@ -169,9 +169,11 @@ impl ServerProcess {
 }
 
 impl Instance {
-    /// Finds the running postmaster of *this* data directory and takes it under watch: one that an earlier agent or
-    /// an operator has started. Neither a zombie, nor a server of another data directory, nor whatever now has the
-    /// process id in a stale `postmaster.pid` is taken for it.
+    /// Finds and monitors the running postmaster of this data directory, started by an earlier agent or an operator.
+    /// Returns its process ID.
+    ///
+    /// Zombies, servers of other data directories, and processes that reuse the ID in a stale `postmaster.pid` are
+    /// ignored.
     pub async fn adopt(&self) -> Option<i32> {
         if let Some(pid) = self.process().pid() {
             return Some(pid);
@@ -203,12 +205,12 @@ impl Instance {
         }
     }
 
-    /// Has later agents look for this server, too.
+    /// Records the server's identity durably, so that later agents can fence it.
     pub(crate) async fn note_identity(&self, pid: i32, alone: bool, within: Duration) -> std::io::Result<()> {
         let target = Arc::clone(self.target());
         let noting = tokio::task::spawn_blocking(move || match Process::read(pid) {
             Some(process) => target.note_server(&process, alone),
-            // It has ended already.
+            // The process has already exited.
             None => Ok(()),
         });
         match tokio::time::timeout(within, noting).await {
@@ -217,7 +219,8 @@ impl Instance {
         }
     }
 
-    /// The same for one that was found running: it is not ended because a disk is full.
+    /// Records an adopted server's identity, and retries in the background on failure. A full disk is no reason to kill
+    /// that server.
     async fn keep_noting(&self, pid: i32) {
         let Err(error) = self.note_identity(pid, false, NOTED_WITHIN).await else {
             return;
@@ -236,8 +239,8 @@ impl Instance {
         });
     }
 
-    /// Starts the server program, apart from the agent: a session and a control group of its own, so that neither the
-    /// agent's end nor a signal to its group reaches it.
+    /// Starts the postmaster in its own session and control group, so that neither the agent's exit nor a signal to its
+    /// process group reaches it.
     #[allow(unsafe_code)]
     pub(crate) fn spawn_server(&self, conf: &ServerConf) -> Result<i32, PgError> {
         let log = self.startup_log()?;
@@ -254,7 +257,7 @@ impl Instance {
                 command.pre_exec(move || {
                     nix::unistd::setsid()?;
                     if let Some(entrance) = &entrance {
-                        // Not being in the group is survivable: the walk over the process table finds it too.
+                        // A failure is tolerable, because a scan of the process table also finds the server.
                         libc::write(entrance.as_raw_fd(), c"0".as_ptr().cast(), 1);
                     }
                     set_oom_score(c"0");
@@ -285,7 +288,7 @@ impl Instance {
             .as_ref()
             .map(|to| format!("{}:{}", to.host, to.port));
         tracing::info!(pid, upstream = upstream.as_deref(), "started PostgreSQL");
-        // It is our child and not reaped yet, so the id cannot belong to anybody else.
+        // The process is our child and not reaped yet, so its ID cannot have been reused.
         self.process()
             .take(pid, Some(Instant::now()), || true)
             .map_err(|source| PgError::Process {
@@ -295,8 +298,8 @@ impl Instance {
         Ok(pid)
     }
 
-    /// Removes lock files that a crash left behind where they would stop the next start: PostgreSQL takes any living
-    /// process with the recorded id for a server. Call only when no process serves this data directory.
+    /// Removes lock files from a crash that would block the next start. PostgreSQL assumes that any live process with
+    /// the recorded ID is a server. Call this only when no process uses the data directory.
     pub(crate) fn remove_stale_locks(&self) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         let socket = self
@@ -305,7 +308,8 @@ impl Instance {
             .join(format!(".s.PGSQL.{}.lock", self.config().port));
         for path in [data_dir.join("postmaster.pid"), socket] {
             let Some(file) = pid_file(&path) else { continue };
-            // A dead process does not stop PostgreSQL, and its file tells it which shared memory to look for.
+            // Keep the file if its process is dead. It does not block the start, and identifies the old shared memory
+            // segment.
             let in_the_way = Process::read(file.pid).is_some();
             if in_the_way && file.data_dir.as_deref().and_then(FolderId::of) == FolderId::of(data_dir) {
                 tracing::info!(path = %path.display(), pid = file.pid, "removed a stale lock file");
@@ -315,7 +319,7 @@ impl Instance {
         Ok(())
     }
 
-    /// The file that the server writes to until its own log collector takes over.
+    /// Returns the file that the server logs to until its logging collector starts.
     pub(crate) fn log_path(&self) -> PathBuf {
         self.config().beside(".log").join("startup.log")
     }
@@ -323,7 +327,7 @@ impl Instance {
     fn startup_log(&self) -> Result<std::fs::File, PgError> {
         crate::data_directory::durable_file::ensure_dir(&self.config().beside(".log"), 0o750)?;
         let path = self.log_path();
-        // The one before is kept as well: it may tell why this start became necessary.
+        // Keep the previous file, which may explain why this start was necessary.
         match os_account::managed::rename(&path, path.with_extension("log.1")) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(PgError::file("rename", &path)(error));
@@ -335,7 +339,7 @@ impl Instance {
         os_account::managed::open(&path, &options, 0).map_err(PgError::file("create", &path))
     }
 
-    /// The server's logs, with their sizes, the newest first.
+    /// Returns the server's log files and their sizes, newest first.
     pub(crate) fn logs(&self) -> Vec<(PathBuf, u64)> {
         let entries = std::fs::read_dir(self.config().beside(".log"))
             .into_iter()
@@ -354,7 +358,7 @@ impl Instance {
             .collect()
     }
 
-    /// What the server that was started last has logged.
+    /// Returns everything that was logged since the last server start.
     pub(crate) fn log_of_last_start(&self) -> String {
         let before = self.memory().logs_before();
         let mut text = String::new();
@@ -368,7 +372,7 @@ impl Instance {
         text
     }
 
-    /// The last lines that the server has logged, with the file they are in.
+    /// Returns the server's last significant log lines, and the file that contains them.
     pub(crate) fn log_tail(&self) -> (String, PathBuf) {
         let newest = self.logs().into_iter().find(|(_, length)| *length > 0);
         let path = newest.map_or_else(|| self.log_path(), |(path, _)| path);
@@ -381,7 +385,7 @@ impl Instance {
     }
 }
 
-/// What a lock file of PostgreSQL's says: whose it is, and for which data directory.
+/// The process ID and data directory in a PostgreSQL lock file.
 pub(crate) struct PidFile {
     pub pid: i32,
     data_dir: Option<PathBuf>,
@@ -397,11 +401,12 @@ pub(crate) fn pid_file(path: &Path) -> Option<PidFile> {
     })
 }
 
-/// The agent protects itself from the kernel's out-of-memory killer; what it starts must not inherit that. With `1000` it is the first
-/// to go. Fit for after a fork.
+/// Sets this process's `oom_score_adj`, so that a child does not inherit the agent's protection from the OOM killer.
+/// With `1000` it is killed first. Safe to call after a fork.
 #[allow(unsafe_code)]
 pub(crate) fn set_oom_score(score: &'static CStr) {
-    // SAFETY: constant strings, and a descriptor that is closed again; no allocation, so fit for after a fork.
+    // SAFETY: the strings are constants, the descriptor is closed again, and nothing is allocated, so this is safe
+    // after a fork.
     unsafe {
         let fd = libc::open(
             c"/proc/self/oom_score_adj".as_ptr(),

@@ -1,4 +1,4 @@
-//! The kernel's table of processes, as far as it tells whose server a process belongs to.
+//! Reads `/proc` to find the processes that belong to a server.
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// A folder's identity, which a rename, a symbolic link or another mount of it does not change.
+/// A directory's identity. It is the same after a rename, and through a symbolic link or another mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FolderId {
     device: u64,
@@ -47,7 +47,7 @@ impl FolderId {
     }
 }
 
-/// When a process started.
+/// Returns the wall-clock time at which a process started.
 #[must_use]
 pub fn process_start_time(pid: i32) -> Option<agent_core::time::WallTime> {
     /// Linux reports times in hundredths of a second, whatever the kernel's own tick is.
@@ -62,7 +62,7 @@ pub fn process_start_time(pid: i32) -> Option<agent_core::time::WallTime> {
     Some(agent_core::time::WallTime(boot * 1000 + since_boot))
 }
 
-/// The ids of everything that runs, waits or has ended and was not reaped.
+/// Returns the IDs of all processes, including zombies.
 pub fn pids() -> io::Result<Vec<i32>> {
     let mut pids = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
@@ -76,11 +76,12 @@ pub fn pids() -> io::Result<Vec<i32>> {
     Ok(pids)
 }
 
-/// The processes at work in one of these folders: a single question for each process that runs, so that the table can be
-/// gone through while the machine is busy.
+/// Returns the live PostgreSQL processes whose working directory is one of `folders`. Most other processes cost a
+/// single system call, so the scan stays fast on a busy machine.
 ///
 /// # Errors
-/// If the table cannot be read: that is no sign that nobody is there.
+///
+/// A read error must not be taken to mean that there are no such processes.
 pub fn at_work_in(folders: &[FolderId]) -> io::Result<Vec<Process>> {
     let mut found = Vec::new();
     for pid in pids()? {
@@ -91,12 +92,12 @@ pub fn at_work_in(folders: &[FolderId]) -> io::Result<Vec<Process>> {
     Ok(found)
 }
 
-/// Whether it is a server process at work in one of these folders: PostgreSQL's processes never leave theirs. An
-/// operator's shell in the same folder is none.
+/// Returns whether `pid` runs `postgres` with one of `folders` as its working directory, which PostgreSQL processes
+/// never leave. An operator's shell in that directory does not count.
 fn works_in(pid: i32, folders: &[FolderId]) -> io::Result<bool> {
     match FolderId::look_up(Path::new(&format!("/proc/{pid}/cwd"))) {
         Ok(folder) => Ok(folders.iter().any(|known| known.matches(&folder)) && runs_postgres(pid)),
-        // It has ended, or belongs to the kernel; or to somebody whose server this could not be.
+        // The process has exited, is a kernel thread, or belongs to a user that cannot be running this server.
         Err(error)
             if matches!(
                 error.kind(),
@@ -109,7 +110,7 @@ fn works_in(pid: i32, folders: &[FolderId]) -> io::Result<bool> {
     }
 }
 
-/// Compared by the program's name, not its path: a package upgrade replaces the file under a running server.
+/// Compares the executable's name, not its path, because a package upgrade replaces the file under a running server.
 fn runs_postgres(pid: i32) -> bool {
     std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| {
         let name = exe
@@ -120,7 +121,8 @@ fn runs_postgres(pid: i32) -> bool {
     })
 }
 
-/// The server's own processes, by the beginning of their titles. A walsender hands out WAL that is written, and commits nothing.
+/// Title prefixes of the processes that never acknowledge a commit to a client. A WAL sender only sends WAL that is
+/// already written.
 const NEVER_ANSWER: [&str; 13] = [
     "archiver",
     "autovacuum launcher",
@@ -137,27 +139,26 @@ const NEVER_ANSWER: [&str; 13] = [
     "walwriter",
 ];
 
-/// One line of the table.
+/// An entry of the process table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Process {
     pub pid: i32,
     pub parent: i32,
-    /// The kernel's letter for its state.
+    /// The state letter from `/proc/PID/stat`.
     state: u8,
-    /// When it was started, in clock ticks since boot: with `pid`, its identity for as long as the machine is up.
+    /// The start time in clock ticks since boot. Together with `pid`, it identifies the process until a reboot.
     pub started: u64,
 }
 
 impl Process {
-    /// `None` where there is no such process.
+    /// Returns `None` if there is no such process.
     pub fn read(pid: i32) -> Option<Process> {
-        // The name in it may be no text.
+        // The process name may not be valid UTF-8.
         let line = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
         parse_stat(&String::from_utf8_lossy(&line))
     }
 
-    /// The processes that it has forked and that have not ended. Only a first look: one that ends meanwhile may hide
-    /// another.
+    /// Returns the live child processes. The list may be incomplete if one exits while it is being read.
     pub fn children(&self) -> Vec<Process> {
         let list = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.pid));
         let pids = list.unwrap_or_default();
@@ -167,17 +168,17 @@ impl Process {
             .collect()
     }
 
-    /// It can still execute: it is neither a zombie nor being taken apart.
+    /// Returns whether the process is neither a zombie nor dead.
     pub fn is_alive(&self) -> bool {
         !matches!(self.state, b'Z' | b'X' | b'x')
     }
 
-    /// Whether a signal has stopped it.
+    /// Returns whether a signal has stopped the process.
     pub fn is_stopped(&self) -> bool {
         self.state == b'T'
     }
 
-    /// Whether it is in uninterruptible sleep, usually for a disk.
+    /// Returns whether the process is in uninterruptible sleep, usually for a disk.
     pub fn waits_for_io(&self) -> bool {
         self.state == b'D'
     }
@@ -187,58 +188,58 @@ impl Process {
         let _ = kill(Pid::from_raw(self.pid), signal);
     }
 
-    /// The counter `name` in one of its files under `/proc`.
+    /// Reads the counter `name` from `/proc/PID/file`.
     pub fn counter(&self, file: &str, name: &str) -> Option<u64> {
         let text = std::fs::read_to_string(format!("/proc/{}/{file}", self.pid)).ok()?;
         text.lines()
             .find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.trim().parse().ok())
     }
 
-    /// Whether this very process, not a later one of the same id, is still alive.
+    /// Returns whether this same process, not a later one with its ID, is still alive.
     pub fn still_alive(&self) -> bool {
         Process::read(self.pid).is_some_and(|now| now.started == self.started && now.is_alive())
     }
 
-    /// Whether it is a server process at work on `data_dir`.
+    /// Returns whether this is a PostgreSQL process of `data_dir`.
     pub fn serves(&self, data_dir: FolderId) -> bool {
         works_in(self.pid, &[data_dir]).unwrap_or(false)
     }
 
-    /// Whether it is one of the children that a postmaster forks; those replace their command line by a title.
+    /// Returns whether this is a child of a postmaster. Those replace their command line with a title.
     pub fn is_backend(&self) -> bool {
         self.title().starts_with("postgres: ")
     }
 
-    /// Whether it may tell a client that something was committed.
+    /// Returns whether this process could acknowledge a commit to a client.
     pub fn answers_clients(&self) -> bool {
-        // Others are the postmaster, or a program that the server runs.
+        // A process without this prefix is the postmaster, or a program that the server runs.
         self.title().starts_with("postgres: ") && !self.is_the_servers_own()
     }
 
-    /// Whether its title says that it works for the server, and for no client. One that was just forked does not say it yet.
+    /// Returns whether the title identifies an auxiliary process. One that was just forked has no title yet.
     pub fn is_the_servers_own(&self) -> bool {
         self.is_one_of(&NEVER_ANSWER)
     }
 
-    /// Whether its title begins with one of these process types.
+    /// Returns whether the title begins with one of these process types.
     pub fn is_one_of(&self, roles: &[&str]) -> bool {
         let title = self.title();
         let Some(rest) = title.strip_prefix("postgres: ") else {
             return false;
         };
         let is_own = |text: &str| roles.iter().any(|role| text.starts_with(role));
-        // The cluster's name may stand before it.
+        // The cluster name may precede the process type.
         is_own(rest) || rest.split_once(": ").is_some_and(|(_, rest)| is_own(rest))
     }
 
-    /// The command line, or the title that PostgreSQL has put in its place.
+    /// Returns the command line, or the title with which PostgreSQL has replaced it.
     pub fn title(&self) -> String {
         let raw = std::fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
         String::from_utf8_lossy(&raw).replace('\0', " ").trim().to_owned()
     }
 }
 
-/// The postmaster of `data_dir`, wherever it was started from and whatever `postmaster.pid` says.
+/// Finds the postmaster of `data_dir` in the process table, without relying on `postmaster.pid`.
 pub fn find_postmaster(data_dir: FolderId) -> Option<Process> {
     let found = at_work_in(&[data_dir]).unwrap_or_default();
     found.into_iter().find(|process| is_postmaster(process, data_dir))
@@ -247,12 +248,12 @@ pub fn find_postmaster(data_dir: FolderId) -> Option<Process> {
 /// Whether `process` is alive and the postmaster of `data_dir`.
 pub fn is_postmaster(process: &Process, data_dir: FolderId) -> bool {
     let fits = |process: &Process| process.is_alive() && process.serves(data_dir) && !process.is_backend();
-    // A child that was forked a moment ago still carries its parent's command line.
+    // A child that was just forked still has its parent's command line.
     fits(process) && !Process::read(process.parent).is_some_and(|parent| fits(&parent))
 }
 
 fn parse_stat(line: &str) -> Option<Process> {
-    // The second field is the name in parentheses, which may itself hold blanks and parentheses.
+    // The second field is the name in parentheses, which may itself contain spaces and parentheses.
     let (head, rest) = line.split_at(line.rfind(')')?);
     let pid = head.split_whitespace().next()?.parse().ok()?;
     let mut fields = rest[1..].split_whitespace();
@@ -287,14 +288,14 @@ mod tests {
         while Process::read(pid).is_some_and(|process| process.is_alive()) {
             std::thread::yield_now();
         }
-        assert!(Process::read(pid).is_some(), "it was reaped by somebody else");
+        assert!(Process::read(pid).is_some(), "the zombie was reaped too early");
         child.wait().expect("to reap it");
     }
 
     #[test]
     fn this_test_is_no_server() {
         let own = Process::read(std::process::id().cast_signed()).expect("this process");
-        let folder = FolderId::of(&std::env::current_dir().expect("a folder")).expect("its identity");
+        let folder = FolderId::of(&std::env::current_dir().expect("a directory")).expect("its identity");
         assert!(!own.serves(folder));
         assert!(own.still_alive());
     }
@@ -318,7 +319,7 @@ mod tests {
 
     #[test]
     fn a_process_whose_name_is_no_text_is_seen() {
-        // A name is cut at 15 bytes, in the middle of a letter if it comes so.
+        // The kernel truncates names to 15 bytes, even within a character.
         let line = b"4242 (\xc3\xa4\xc3) S 17 4242 4242 0 -1 4194560 1 0 0 0 1 2 0 0 20 0 1 0 98765 1 1 1";
         let process = parse_stat(&String::from_utf8_lossy(line)).expect("a well-formed line");
         assert_eq!((process.pid, process.started), (4242, 98_765));

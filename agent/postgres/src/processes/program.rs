@@ -1,4 +1,4 @@
-//! Running PostgreSQL's own programs as jobs of the agent: `initdb`, `pg_basebackup`, `pg_rewind`.
+//! Runs PostgreSQL's utility programs, such as `initdb`, `pg_basebackup` and `pg_rewind`.
 
 use crate::{Instance, PgError};
 use std::ffi::OsString;
@@ -9,18 +9,17 @@ use std::process::Stdio;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 
-/// How much of a program's output to keep for error messages, bytes.
+/// How much of a program's output is kept for error messages.
 const KEPT_OUTPUT: usize = 16 << 10;
 
-/// The longest line, bytes: what is longer is taken for several.
+/// Longer lines are split.
 const LINE_MAX: usize = 64 << 10;
 
 /// A program to run as the server's user.
 pub struct Program {
     name: &'static str,
-    /// Where it is, if not beside the server's.
+    /// The program's directory, if it is not that of the server's binaries.
     folder: Option<PathBuf>,
-    /// Where it runs.
     within: Option<PathBuf>,
     args: Vec<OsString>,
     env: Vec<(&'static str, String)>,
@@ -37,7 +36,7 @@ impl Program {
         }
     }
 
-    /// That of another version.
+    /// Runs the program from another version's binary directory.
     #[must_use]
     pub fn of(mut self, folder: &Path) -> Program {
         self.folder = Some(folder.to_owned());
@@ -56,7 +55,7 @@ impl Program {
         self
     }
 
-    /// For what must not show in the process table.
+    /// Sets an environment variable. Use this for secrets, which must not appear on the command line.
     #[must_use]
     pub fn env(mut self, name: &'static str, value: String) -> Program {
         self.env.push((name, value));
@@ -65,12 +64,15 @@ impl Program {
 }
 
 impl Instance {
-    /// Runs `program` to its end and gives what it wrote, with the same in a transcript in the agent's directory.
-    /// `progress` may swallow lines. The program is killed if this future is dropped; if the agent dies it ends at the
-    /// next line it writes, because nobody reads any more.
+    /// Runs `program` to completion and returns its output, which is also written to a transcript in the state
+    /// directory. Lines for which `progress` returns true are omitted from both.
+    ///
+    /// The program is killed if this future is dropped. If the agent dies, it exits at its next write because the pipe
+    /// is closed.
     ///
     /// # Errors
-    /// [`PgError::Program`] with the last lines of the output if it cannot be started or fails.
+    ///
+    /// Returns [`PgError::Program`] with the last lines of output if the program fails.
     pub(crate) async fn run(
         &self,
         program: Program,
@@ -103,7 +105,7 @@ impl Instance {
         }
         let mut command = tokio::process::Command::from(command);
         let mut child = command.kill_on_drop(true).spawn().map_err(process("start"))?;
-        // The command holds the writing end of the pipe: without this the end of the output would never come.
+        // The command holds the write end of the pipe, which must be closed for the output to end.
         drop(command);
         let mut reader =
             pipe::Receiver::from_owned_fd(OwnedFd::from(reader)).map_err(process("read from"))?;
@@ -116,7 +118,7 @@ impl Instance {
                 if progress(&line) {
                     continue;
                 }
-                // A full disk under the transcript must not fail the job.
+                // Failing to write the transcript, for example on a full disk, must not fail the job.
                 let _ = writeln!(transcript, "{line}");
                 output.push_str(&line);
                 output.push('\n');
@@ -157,7 +159,8 @@ struct Lines {
 }
 
 impl Lines {
-    /// The lines that `bytes` complete; no bytes mean the end, which completes the last one.
+    /// Returns the lines that `bytes` completes. An empty slice marks the end of the output, and completes the last
+    /// line.
     fn take(&mut self, bytes: &[u8]) -> Vec<String> {
         self.rest.extend_from_slice(bytes);
         let complete = match self.rest.iter().rposition(|byte| matches!(byte, b'\n' | b'\r')) {
@@ -186,7 +189,7 @@ fn trim_front(output: &mut String) {
 const GONE: &str =
     "the WAL back to the point of divergence is no longer available, so the node will be reinitialized";
 
-/// What to do about the usual causes, by what the programs say in the C locale.
+/// Returns a hint for common failures, recognized by the programs' messages in the C locale.
 fn advice(output: &str) -> &'static str {
     let causes = [
         (

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// How often the process has blocked. A client does so for each response, and not again while it waits for a lock.
+/// Returns how often the process has blocked. A client blocks once for each response, and not again while it waits for
+/// a lock.
 fn sleeps(pid: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let count = status

@@ -1,4 +1,4 @@
-//! Whose processes a kill is about: every server that may have some, by what does not change while they live.
+//! Identifies the processes that a kill applies to: those of every server that may still be running on this node.
 
 use crate::processes::cgroup::Cgroup;
 use crate::processes::identity::{IdentityFile, ServerId};
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// What identifies the processes of an instance; shared with the parts that start and adopt servers.
+/// The identity of an instance's processes, shared with the code that starts and adopts servers.
 #[derive(Debug)]
 pub(crate) struct KillTarget {
     data_dir: PathBuf,
@@ -17,15 +17,15 @@ pub(crate) struct KillTarget {
     file: IdentityFile,
     known: Mutex<Known>,
     postmaster: AtomicI32,
-    /// The postmaster that we have ended ourselves.
+    /// The process ID of the last postmaster that the agent killed.
     struck: AtomicI32,
 }
 
 #[derive(Debug)]
 struct Known {
-    /// The servers of this node that may have processes. `None`: what ran here before is not known.
+    /// This node's servers that may have processes. `None` if it is unknown what ran here before.
     servers: Option<Vec<ServerId>>,
-    /// The data directory as it was last looked up, so that a kill needs no disk.
+    /// The data directory's last known identity, cached so that a kill needs no disk access.
     folder: Option<FolderId>,
 }
 
@@ -53,7 +53,7 @@ impl KillTarget {
         self.cgroup.as_ref()
     }
 
-    /// Looks up the data directory anew: another one may have taken its place.
+    /// Reads the data directory's identity again, because the directory may have been replaced.
     pub(crate) fn refresh_folder(&self) -> Option<FolderId> {
         let folder = FolderId::of(&self.data_dir);
         if folder.is_some() {
@@ -62,7 +62,7 @@ impl KillTarget {
         folder
     }
 
-    /// Reads again what the agent has written: for a process beside it.
+    /// Rereads the identity file that the agent has written. For use in another process, such as the guard.
     pub(crate) fn refresh(&self) {
         self.refresh_folder();
         if let Some(servers) = self.file.load() {
@@ -70,15 +70,17 @@ impl KillTarget {
         }
     }
 
-    /// Whether an empty list of processes shows that no server of this node lives.
+    /// Returns whether an empty process list proves that no server of this node is running.
     pub(crate) fn is_identified(&self) -> bool {
         self.known().servers.is_some()
     }
 
-    /// A server runs, and is looked for from now on, also by later agents. `alone`: those before it have ended.
+    /// Records a running server durably, so that this agent and later ones search for it. `alone` means that all
+    /// earlier servers have stopped.
     ///
     /// # Errors
-    /// If that cannot be kept on the disk. A later agent would not know this server: it must not become writable.
+    ///
+    /// After a write error, a later agent would not know this server, so it must not become writable.
     pub(crate) fn note_server(&self, postmaster: &Process, alone: bool) -> io::Result<()> {
         let missing = || io::Error::new(io::ErrorKind::NotFound, "the data directory does not exist");
         let folder = self.refresh_folder().ok_or_else(missing)?;
@@ -106,8 +108,8 @@ impl KillTarget {
         self.file.store(&servers)
     }
 
-    /// Every server that was known has ended, and its data may be anybody's now: a person may start a server on what was
-    /// set aside.
+    /// Forgets all known servers, which must have stopped. An operator may then safely start a server on a directory
+    /// that was set aside.
     pub(crate) fn forget_servers(&self) {
         let mut known = self.known();
         let Some(servers) = known.servers.as_mut().filter(|servers| !servers.is_empty()) else {
@@ -125,7 +127,7 @@ impl KillTarget {
         self.postmaster.store(pid.unwrap_or(0), Ordering::SeqCst);
     }
 
-    /// Whether this postmaster was ended by a kill of ours, or is about to be.
+    /// Returns whether the agent has killed this postmaster, or is about to.
     pub(crate) fn has_struck(&self, pid: i32) -> bool {
         self.struck.load(Ordering::SeqCst) == pid
     }
@@ -135,7 +137,7 @@ impl KillTarget {
         self.struck.store(postmaster, Ordering::SeqCst);
     }
 
-    /// The living postmasters, found without a look at anything else.
+    /// Returns the known postmasters that are alive, without scanning the process table.
     pub(crate) fn postmasters(&self) -> Vec<Process> {
         let known = self.known().servers.clone().unwrap_or_default();
         let mut found: Vec<Process> = known.iter().filter_map(ServerId::postmaster).collect();
@@ -153,10 +155,11 @@ impl KillTarget {
         groups
     }
 
-    /// The living server processes with all their descendants, the postmaster first.
+    /// Returns the live server processes and all their descendants, postmasters first.
     ///
     /// # Errors
-    /// If the kernel does not tell them all.
+    ///
+    /// Fails if the list could be incomplete.
     pub(crate) fn processes(&self) -> io::Result<Vec<Process>> {
         let mut folders: Vec<FolderId> = {
             let known = self.known();
@@ -168,7 +171,7 @@ impl KillTarget {
         for group in self.groups() {
             let members = group.members()?;
             if members.contains(&0) {
-                // So the kernel shows a process that only others see: it can be struck with its group, not waited for.
+                // ID 0 is a process in another PID namespace. It can be killed with its group, but not waited for.
                 return Err(io::Error::other(
                     "a process of the server runs in another PID namespace",
                 ));
@@ -178,7 +181,7 @@ impl KillTarget {
         found.extend(proc_table::at_work_in(&folders)?);
         let mut seen = BTreeSet::new();
         found.retain(|process| process.is_alive() && seen.insert(process.pid));
-        // Programs that the server runs may be at work elsewhere.
+        // Add descendants, because programs that the server runs may have another working directory.
         let mut next = 0;
         while next < found.len() {
             let children = found[next].children();

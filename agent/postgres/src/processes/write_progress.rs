@@ -1,4 +1,4 @@
-//! Tells slow work from stalled work, for checkpoints, replay and shutdown, whose duration grows with the database.
+//! Distinguishes slow from stalled checkpoints, replay and shutdowns, whose duration grows with the database.
 
 use crate::processes::proc_table::Process;
 use crate::{Instance, PgError};

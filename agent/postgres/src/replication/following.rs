@@ -1,4 +1,4 @@
-//! Watches a server that is to follow another one. While it does not stream, somebody finds out why, beside the looks.
+//! Monitors a standby that has an upstream. While it is not streaming, a background task diagnoses the cause.
 
 use crate::configuration::conf::INCLUDE_FILE;
 use crate::configuration::conf_text::parse_settings;
@@ -13,16 +13,16 @@ use agent_core::view::{Server, Upstream};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A server that connects, or starts, has so long before anybody asks why it does not stream.
+/// How long a server may take to connect or start before the cause is diagnosed.
 const SOON: Duration = Duration::from_secs(2);
-/// How long a receiver must have been seen streaming before that counts: one whose WAL is gone seems to for a moment, each time.
+/// How long a WAL receiver must stream before it counts as streaming. One whose WAL was removed appears to stream
+/// briefly on each attempt.
 const STEADY: Duration = Duration::from_secs(3);
-/// Between two enquiries.
 const AGAIN: Duration = Duration::from_secs(5);
-/// Between two looks at the title of the process that replays.
+/// How often the title of the startup process is read.
 const TITLE: Duration = Duration::from_secs(1);
 
-/// What is remembered between looks.
+/// The state that is kept between observations.
 #[derive(Default)]
 pub(crate) struct Watch {
     of: Mutex<Watched>,
@@ -30,12 +30,12 @@ pub(crate) struct Watch {
 
 #[derive(Default)]
 struct Watched {
-    /// Of which server all of this is known, and whom it follows.
+    /// The server that this state refers to and, in the next field, its upstream.
     postmaster: i32,
     leads: Option<Leads>,
     streams_since: Option<Instant>,
     silent_since: Option<Instant>,
-    /// Since when it has admitted nobody, or not known where its WAL ends; when its processes' titles were read last.
+    /// Since when the server has rejected connections, or had no known end of WAL.
     starts_since: Option<Instant>,
     read: Option<Instant>,
     receives: bool,
@@ -44,14 +44,14 @@ struct Watched {
     findings: Option<(Instant, Findings)>,
 }
 
-/// Whom a server follows by its own settings.
+/// A standby's upstream and slot, according to its own settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Leads {
     upstream: Upstream,
     slot: Option<String>,
 }
 
-/// What a look says about it.
+/// The parts of a status query that concern streaming.
 pub(crate) struct Glance {
     leads: Option<Leads>,
     streams: bool,
@@ -67,7 +67,7 @@ impl Watch {
 }
 
 impl Watched {
-    /// Forgets what is known of another server, or of another upstream.
+    /// Resets the state if it refers to another server or upstream.
     fn is_about(&mut self, postmaster: i32, leads: &Leads) {
         if self.postmaster != postmaster || self.leads.as_ref() != Some(leads) {
             *self = Watched {
@@ -79,7 +79,7 @@ impl Watched {
         }
     }
 
-    /// For how long it has not streamed.
+    /// Updates the state, and returns how long the standby has not been streaming steadily.
     fn silent_for(&mut self, streams: bool) -> Option<Duration> {
         let now = Instant::now();
         if streams {
@@ -119,7 +119,8 @@ impl Glance {
     }
 }
 
-/// With less than its primary a standby pauses its replay where it learns of that, from PostgreSQL 14 on. An older one ends.
+/// Describes the parameters that are lower than on the primary. From PostgreSQL 14 on, a standby pauses replay when it
+/// encounters such a value; an older one exits.
 fn too_low(look: &Look, control: Option<&ControlData>) -> Vec<String> {
     let (Some(true), Some(limits), Some(control)) = (look.paused, &look.limits, control) else {
         return Vec::new();
@@ -150,7 +151,7 @@ fn too_low(look: &Look, control: Option<&ControlData>) -> Vec<String> {
 }
 
 impl Instance {
-    /// What is known about why this server does not stream; `None` where it does, or is to follow nobody.
+    /// Returns what is known about why this server is not streaming. `None` if it is streaming, or has no upstream.
     pub(crate) async fn not_streaming(
         &self,
         server: &Server,
@@ -228,7 +229,8 @@ impl Instance {
         }
     }
 
-    /// A server that admits nobody tells how far it is in the title of its startup process, and whom it follows in its settings.
+    /// Inspects a server that rejects connections. Its replay position comes from the title of its startup process, and
+    /// its upstream from its configuration file.
     async fn look_at_replay(&self, postmaster: i32) {
         {
             let mut watched = self.memory().following().lock();
@@ -277,11 +279,11 @@ impl Instance {
     }
 }
 
-/// The segment that the title of a startup process names, of a server whose last checkpoint is on `timeline`.
+/// Returns the segment in the title of a startup process. `timeline` is that of the server's last checkpoint.
 fn replayed_segment(title: &str, timeline: TimelineId, segment_size: u64) -> Option<Position> {
     let (named, lsn) = wal_files::parse_segment_name(title.split_whitespace().last()?, segment_size)?;
     Some(Position {
-        // A server that misses a segment tries its name on each older timeline too, and the last try stays in the title.
+        // A server that lacks a segment also tries each older timeline, and the last attempt stays in the title.
         timeline: named.max(timeline),
         lsn,
     })

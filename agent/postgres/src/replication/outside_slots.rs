@@ -1,5 +1,5 @@
-//! Physical slots of those who read WAL from outside of the cluster, such as `pg_receivewal`, Barman or another site. Standbys keep copies of the
-//! primary's, so that whoever reads goes on where he was, whichever node is promoted.
+//! Copies the physical slots of external WAL receivers, such as `pg_receivewal`, Barman or a standby cluster, to the
+//! standbys. Those receivers then keep their position after a failover.
 
 use crate::replication::logical_slots::{is_copy, mark_as_copy};
 use crate::replication::slots::{SLOT_PREFIX, call};
@@ -9,12 +9,12 @@ use agent_core::pg::Lsn;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
-/// What is known of them between looks.
+/// The state of external slots that is kept between observations.
 #[derive(Debug, Default)]
 pub(crate) struct OutsideSlots {
-    /// Those of this primary, and where their WAL begins; `None` on a standby, and before the first look.
+    /// Each slot's `restart_lsn`. `None` on a standby, and before the first observation.
     here: Mutex<Option<BTreeMap<String, Lsn>>>,
-    /// Copies that could not be made, which is told once.
+    /// The slots whose copy failed, so that each failure is logged once.
     refused: Mutex<BTreeSet<String>>,
 }
 
@@ -23,15 +23,16 @@ fn is_outside(slot: &SlotView) -> bool {
 }
 
 impl Instance {
-    /// What is reported to the standbys of this primary.
+    /// Returns the external slots to report to this primary's standbys.
     pub(crate) fn outside_slots(&self) -> Option<BTreeMap<String, Lsn>> {
         let here = self.memory().outside_slots.here.lock();
         here.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// `present`: the slots of this server, if it is the primary.
+    /// Records the external slots. `present` lists this server's slots if it is the primary.
     pub(crate) fn note_outside_slots(&self, present: Option<&[SlotView]>) -> Result<(), PgError> {
-        // As soon as this server is a standby they are copies of the next primary's, and go with those.
+        // Mark them now: once this server is a standby, they are copies of the next primary's slots, and are dropped
+        // with those.
         for slot in present.unwrap_or_default().iter().filter(|slot| is_outside(slot)) {
             self.mark(&slot.name)?;
         }
@@ -53,7 +54,8 @@ impl Instance {
         }
     }
 
-    /// On a standby: has a copy of each of `theirs`, not ahead of it, and no copy of one that is gone. What somebody reads from here is his.
+    /// On a standby, creates and advances a copy of each of `theirs`, never beyond the original, and drops copies of
+    /// slots that no longer exist. Active slots are left alone.
     pub(crate) async fn copy_outside_slots(
         &self,
         session: &Session,

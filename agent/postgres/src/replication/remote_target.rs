@@ -10,7 +10,7 @@ use std::path::Path;
 const FILE_OPTIONS: [&str; 5] = ["sslrootcert", "sslcert", "sslkey", "sslcrl", "sslcrldir"];
 
 impl Instance {
-    /// A member's server, or a server of the source cluster.
+    /// Returns the connection target for a member's server, or a server of the source cluster.
     pub(crate) async fn upstream_target(&self, server: &Upstream, user: &str) -> Result<Target, PgError> {
         if server.outside {
             let credentials = self.credentials();
@@ -25,8 +25,10 @@ impl Instance {
         })
     }
 
-    /// A server of another site. TLS files are read with the rights of the server's account. They default to its home
-    /// directory, and relative paths start at the data directory.
+    /// Returns the connection target for a server of the source cluster.
+    ///
+    /// TLS files are read with the rights of the server's account. They default to its home directory, and relative
+    /// paths start at the data directory.
     pub(crate) async fn site_target(
         &self,
         host: &str,

@@ -1,4 +1,5 @@
-//! Physical replication slots for the members, on every node, so that none has to be copied anew after a failover.
+//! Maintains a physical replication slot for each member on every node, so that no standby has to be reinitialized
+//! after a failover.
 
 use crate::configuration::conf_text::sql_literal;
 use crate::replication::walsender::Walsender;
@@ -10,38 +11,35 @@ use std::time::Duration;
 
 pub use agent_core::view::SLOT_PREFIX;
 
-/// What the slots of a major upgrade begin with.
+/// The name prefix of a major upgrade's slots.
 pub const UPGRADE_SLOTS: &str = "upgrade_";
-/// The longest name that PostgreSQL keeps, bytes.
+/// PostgreSQL's limit on the length of a name, in bytes.
 const NAME_MAX: usize = 63;
 const DOING: &str = "synchronize the replication slots";
 const WITHIN: Duration = Duration::from_secs(5);
 
 impl Instance {
-    /// The physical slots of the server, whoever made them.
-    ///
-    /// # Errors
-    /// When the server does not answer.
+    /// Returns all persistent physical slots of the server.
     pub async fn slots(&self) -> Result<Vec<SlotView>, PgError> {
         let session = self.session(&[], WITHIN).await?;
         read(&session).await
     }
 
-    /// Creates the wanted slots that are missing, makes lost ones anew, drops unused ones with our prefix that are not
-    /// wanted, and moves a wanted one up to the position given with it, where no walsender does that. A slot is never moved back, nor
-    /// beyond what is replayed or written here.
+    /// Makes the agent's slots match `wanted`.
+    ///
+    /// Creates missing slots, recreates invalidated ones, and drops inactive ones that are not wanted. Advances each
+    /// inactive slot to its given position, but never backward or beyond this server's WAL.
     ///
     /// # Errors
-    /// For a name that has not our prefix or is no slot name, and when the server refuses, as it does when
+    ///
+    /// Fails for a name that is invalid or lacks the agent's prefix, and if the server refuses, for example because all
     /// `max_replication_slots` are in use.
     pub async fn ensure_slots(&self, wanted: &BTreeMap<String, Option<Lsn>>) -> Result<(), PgError> {
         self.keep_slots(wanted, None).await
     }
 
-    /// The same, and on a standby copies of `outside`: the primary's slots for readers outside of the cluster, if they are known.
-    ///
-    /// # Errors
-    /// See [`Instance::ensure_slots`].
+    /// Like [`Instance::ensure_slots`]. On a standby, it also copies `outside`, the primary's slots for external
+    /// receivers, if they are known.
     pub async fn keep_slots(
         &self,
         wanted: &BTreeMap<String, Option<Lsn>>,
@@ -100,7 +98,7 @@ impl Instance {
         Ok(())
     }
 
-    /// Of a former primary: what its standbys needed at the time would keep vacuum from removing rows on the new one, for ever.
+    /// Clears the `xmin` of a slot on a former primary. It would otherwise hold back vacuum on the new primary forever.
     pub(crate) async fn release_rows(&self, slot: &str, at: Lsn) -> Result<(), PgError> {
         let config = self.config();
         let host = match config.listen_addresses.as_str() {

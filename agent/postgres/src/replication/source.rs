@@ -1,4 +1,4 @@
-//! The server that a data directory is rewound or copied from.
+//! Queries the server that a data directory is rewound or copied from.
 
 use crate::sql::session::Session;
 use crate::{Instance, PgError, sql::status_query, sql_literal};
@@ -13,11 +13,8 @@ const CHECKPOINT_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 
 impl Instance {
-    /// Whether the server at `from` answers, and is of the same cluster as the data here. One that refuses the session answers:
-    /// a base backup logs in as another role.
-    ///
-    /// # Errors
-    /// When it cannot be reached or does not answer within seconds, or belongs to another cluster.
+    /// Checks that the server at `from` responds, and belongs to the same cluster as the local data. A rejected login
+    /// counts as a response, because a base backup uses another role.
     pub async fn check_source(&self, from: &Upstream) -> Result<(), PgError> {
         let session = match self.open_source(from).await {
             Ok(session) => session,
@@ -100,8 +97,8 @@ impl Instance {
         Ok(Source { history })
     }
 
-    /// Where the source has tablespaces outside of its data directory. One that refuses the session is taken to have none: a
-    /// base backup logs in as another role, and stops at what is in its way.
+    /// Returns the locations of the source's external tablespaces. If the source rejects the login, none are assumed: a
+    /// base backup uses another role, and fails if a location is occupied.
     pub(crate) async fn tablespaces_of(&self, from: &Upstream) -> Result<Vec<String>, PgError> {
         let session = match self.open_source(from).await {
             Ok(session) => session,
@@ -153,12 +150,12 @@ impl Instance {
     }
 }
 
-/// What a rewind has to know of its source.
+/// The facts that a rewind needs about its source.
 pub(crate) struct Source {
     pub(crate) history: TimelineHistory,
 }
 
-/// The timeline of the source's control file, once that is the one it writes to.
+/// Returns the source's timeline, once its control file records the timeline that it is writing.
 async fn settled_timeline(session: &Session) -> Result<TimelineId, PgError> {
     let doing = "wait for the source's first checkpoint on its timeline";
     let sql = "SELECT timeline_id, CASE WHEN NOT pg_is_in_recovery() THEN pg_walfile_name(pg_current_wal_lsn()) END, \

@@ -1,5 +1,5 @@
-//! Asking an upstream what this server's walreceiver asks it: why nothing is streamed stands in no view, and in the log in the
-//! words of its locale.
+//! Diagnoses why a standby is not streaming, by repeating its WAL receiver's requests to the upstream. No view shows
+//! the cause, and the log is in the server's locale.
 
 use crate::configuration::conf_text::sql_literal;
 use crate::configuration::owned_settings::RELOADS_RESTORE_COMMAND;
@@ -12,13 +12,13 @@ use agent_core::view::Upstream;
 use std::process::Stdio;
 use std::time::Duration;
 
-/// `undefined_file`: the segment has been removed.
+/// The SQLSTATE for a segment that has been removed.
 const NO_SUCH_FILE: &str = "58P01";
-/// How long the archive may take to say whether it has a file. Its own patience is a minute.
+/// How long to wait for an archive lookup. The archive's own timeout is one minute.
 const ARCHIVE: Duration = Duration::from_secs(75);
 const SQL_WITHIN: Duration = Duration::from_secs(3);
 
-/// Whom the server follows, and from where on it needs WAL, as far as that is known.
+/// The standby's upstream and, if known, the position from which it needs WAL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Question {
     pub upstream: Upstream,
@@ -28,7 +28,7 @@ pub(crate) struct Question {
     pub runs: Option<u32>,
 }
 
-/// What was found out.
+/// The result of a diagnosis.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Findings {
     pub answer: Option<Answer>,
@@ -37,7 +37,7 @@ pub(crate) struct Findings {
 }
 
 impl Instance {
-    /// Takes seconds, and more where the archive has to be asked.
+    /// Runs the diagnosis. It takes seconds, or longer if the archive has to be searched.
     pub(crate) async fn enquire(&self, question: Question) -> Findings {
         let answer = match self.ask_upstream(&question).await {
             Ok(answer) | Err(answer) => answer,
@@ -121,13 +121,13 @@ impl Instance {
         }
     }
 
-    /// Whether the server could restore one of `files`; `None` while that is not known.
+    /// Returns whether the server could restore one of `files` from the archive, or `None` if that is unknown.
     async fn is_elsewhere(&self, files: &[String]) -> Option<bool> {
         let commands = match &self.config().wal_commands {
             Some(commands) if self.major() >= RELOADS_RESTORE_COMMAND => commands,
-            // Nothing is restored while it follows.
+            // On this version, a standby has no `restore_command` while it follows an upstream.
             Some(_) => return Some(false),
-            // The operator's command is the server's to run; that it gives nothing is no proof that there is nothing.
+            // Only the server runs the operator's command, and its failure does not prove that the file is missing.
             None if self.last_operators().parameters.contains_key("restore_command") => return None,
             None => return Some(false),
         };
@@ -143,11 +143,11 @@ impl Instance {
                 .stderr(Stdio::null())
                 .kill_on_drop(true);
             let ended = tokio::time::timeout(ARCHIVE, command.status()).await;
-            // Nothing is lost with it, and the next one is written over it.
+            // A leftover file is harmless, and the next lookup overwrites it.
             let _ = std::fs::remove_file(&place);
             match ended.ok().and_then(Result::ok).and_then(|status| status.code()) {
                 Some(0) => return Some(true),
-                // See `pgctl-wal`: it is known not to be there.
+                // `pgctl-wal` exits with 1 if the file is known to be missing.
                 Some(1) => {}
                 _ => known = None,
             }
@@ -174,7 +174,7 @@ impl Instance {
         })
     }
 
-    /// A server whose programs were replaced loads the libraries of another version than its own.
+    /// Detects replaced binaries. The running server would then load libraries of another version.
     async fn outdated(&self, runs: u32) -> Option<Outdated> {
         let (dir, data_dir) = (self.binaries().dir().to_owned(), self.config().data_dir.clone());
         let looking = tokio::task::spawn_blocking(move || Binaries::find(Some(&dir), &data_dir));
@@ -197,14 +197,14 @@ fn unwilling(refusal: Refusal) -> Answer {
     }
 }
 
-/// The timeline that WAL from `lsn` on is on.
+/// Returns the timeline that contains the WAL at `lsn`.
 fn line_at(history: &TimelineHistory, lsn: Lsn) -> TimelineId {
     let left = history.switches.iter().find(|switch| lsn < switch.end);
     left.map_or(history.timeline, |switch| switch.timeline)
 }
 
-/// The names that the segment from `start` on may have, in the order in which a server looks for it: WAL from before a switch
-/// is in the first segment of the next timeline as well.
+/// Returns the possible names of the segment at `start`, in the order in which a server tries them. The WAL before a
+/// timeline switch is also in the first segment of the next timeline.
 fn files_with(history: &TimelineHistory, start: Lsn, segment_size: u64) -> Vec<String> {
     let mut begun = Lsn(0);
     let mut lines = Vec::new();
@@ -224,7 +224,7 @@ fn files_with(history: &TimelineHistory, start: Lsn, segment_size: u64) -> Vec<S
         .collect()
 }
 
-/// A command of the server's with `%f` and `%p` in their places.
+/// Substitutes `%f` and `%p` in a `restore_command`.
 fn expanded(command: &str, file: &str, path: &str) -> String {
     let mut line = String::new();
     let mut rest = command.chars();

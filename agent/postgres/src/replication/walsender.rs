@@ -1,4 +1,4 @@
-//! Replication commands to a WAL sender, as a WAL receiver sends them. Received WAL is discarded.
+//! Sends replication commands to a WAL sender, as a WAL receiver does. Received WAL is discarded.
 
 use agent_core::pg::{Lsn, TimelineId};
 use bytes::BytesMut;
@@ -7,18 +7,18 @@ use postgres_protocol::message::frontend;
 use std::io;
 use std::time::Duration;
 
-/// How long a step may take: to connect, or to have an answer.
+/// The timeout for connecting, and for each response.
 const STEP: Duration = Duration::from_secs(3);
-/// What a server shows of us in `pg_stat_replication` meanwhile: no name of a standby, so that no commit waits for it.
+/// The name shown in `pg_stat_replication`. It matches no standby, so no commit waits for this connection.
 const APPLICATION: &str = "pgctl-enquiry";
 
-/// Why there was no good answer.
+/// An error from a replication connection.
 #[derive(Debug, thiserror::Error)]
 pub enum Refusal {
-    /// Of the server, with its code.
+    /// The server reported an error.
     #[error("{why} (SQLSTATE {sqlstate})")]
     Answered { sqlstate: String, why: String },
-    /// Nobody answered, or in no way that was understood.
+    /// The server did not respond, or its response was invalid.
     #[error("{0}")]
     Silent(String),
 }
@@ -57,10 +57,7 @@ impl Walsender {
         Ok(Walsender(connection.map_err(|error| error.last)?))
     }
 
-    /// The first row of a command's answer.
-    ///
-    /// # Errors
-    /// The server refuses it, or does not answer.
+    /// Runs a command and returns the first row of its result.
     pub async fn row(&mut self, command: &str) -> Result<Vec<Option<String>>, Refusal> {
         let rows = bounded("the server did not respond", self.0.command(command)).await??;
         rows.into_iter()
@@ -68,42 +65,40 @@ impl Walsender {
             .ok_or_else(|| Refusal::Silent(format!("no response to {command}")))
     }
 
-    /// Whether WAL comes from `start` on. `more`: the server has some there. The connection is used up by it.
+    /// Checks that the server can stream from `start`. `more` means that it has WAL after that position.
     ///
     /// # Errors
-    /// The server refuses, at once or when it is to read that WAL.
+    ///
+    /// Fails if the server rejects the request, or fails to read that WAL.
     pub async fn streams_from(mut self, start: Lsn, timeline: TimelineId, more: bool) -> Result<(), Refusal> {
         self.query(&format!("START_REPLICATION PHYSICAL {start} TIMELINE {timeline}"))
             .await?;
         loop {
             match self.next().await? {
-                // It has begun; what is removed is noticed when it is read.
+                // Streaming has started, but a removed segment is noticed only when the server reads it.
                 b'W' if more => {}
                 b'd' if self.0.body().first() != Some(&b'w') => {}
-                // That, or the end of a timeline.
+                // Streaming works, or the timeline has ended.
                 b'W' | b'd' | b'T' | b'c' => break,
                 other => return Err(unknown(other)),
             }
         }
         let mut end = BytesMut::new();
         frontend::terminate(&mut end);
-        // It notices by the closed connection, if not by this.
+        // If this fails, the server notices the closed connection.
         let _ = self.send(&end).await;
         Ok(())
     }
 
-    /// Tells the server, as the standby that `slot` belongs to, that no row is needed any more. The connection is used up by it.
-    ///
-    /// # Errors
-    /// The server refuses, or does not answer.
+    /// Clears the `xmin` of `slot`, by sending empty hot standby feedback as its standby would.
     pub async fn needs_no_rows(mut self, slot: &str, start: Lsn) -> Result<(), Refusal> {
         self.query(&format!("START_REPLICATION SLOT {slot} PHYSICAL {start}"))
             .await?;
         while self.next().await? != b'W' {}
         let mut message = BytesMut::new();
-        // Hot standby feedback without a transaction: its time, and twice an id and its epoch.
+        // Hot standby feedback with a zero timestamp, `xmin` and `catalog_xmin`, and their epochs.
         frontend::CopyData::new([&b"h"[..], &[0; 24]].concat().as_slice())?.write(&mut message);
-        // A status update that confirms no WAL, and asks for an answer: when that comes, the one before was read.
+        // A status update that confirms no WAL and requests a reply. The reply proves that the feedback was processed.
         frontend::CopyData::new([&b"r"[..], &[0; 32], &[1]].concat().as_slice())?.write(&mut message);
         self.send(&message).await?;
         loop {
@@ -125,7 +120,7 @@ impl Walsender {
         Ok(bounded("could not send data to the server", self.0.send(message)).await??)
     }
 
-    /// The type of the next message.
+    /// Reads the next message and returns its type.
     async fn next(&mut self) -> Result<u8, Refusal> {
         Ok(bounded("the server sent no further data", self.0.receive()).await??)
     }

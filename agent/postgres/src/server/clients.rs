@@ -1,4 +1,4 @@
-//! A server that lets no client in, and has none.
+//! Terminates client sessions on a server that rejects new ones.
 
 use crate::configuration::conf_text::sql_literal;
 use crate::configuration::hba::UPGRADE_ROLE;
@@ -11,12 +11,13 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 const DOING: &str = "terminate client sessions";
-/// How long they may take to end.
+/// How long the sessions may take to exit.
 const WITHIN: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(1);
 
 impl Instance {
-    /// Whether the running server is known to let clients in; if it is known not to, it has none left. `None` while neither is known.
+    /// Returns whether the running server is confirmed to accept clients. `Some(false)` also means that none remain.
+    /// `None` while neither is confirmed.
     #[must_use]
     pub fn lets_clients_in(&self) -> Option<bool> {
         let running = self.process().pid();
@@ -24,10 +25,10 @@ impl Instance {
         Some(!seen.conf.refuse_clients)
     }
 
-    /// Ends every session of a client and waits until none is left. The postmaster must already reject new ones.
+    /// Terminates every client session, and waits until none is left. The postmaster must already reject new ones.
     ///
-    /// A client that had connected before, and has not said yet who it is, is judged by the older rules: the server does not list it
-    /// among its sessions, so it is looked for among the server's processes.
+    /// A client that connected earlier but has not identified itself is subject to the old `pg_hba.conf`, and appears
+    /// in no view. It is found among the postmaster's children instead.
     pub(crate) async fn end_clients(&self) -> Result<(), PgError> {
         let begun = Instant::now();
         let postmaster = self.process().pid().and_then(Process::read);
@@ -47,7 +48,7 @@ impl Instance {
                 .filter(|process| process.still_alive())
                 .collect();
             for process in &unnamed {
-                // It may have ended by itself.
+                // The process may already have exited.
                 let _ = kill(Pid::from_raw(process.pid), Signal::SIGTERM);
             }
             if clients == 0 && unnamed.is_empty() {
@@ -64,8 +65,10 @@ impl Instance {
         }
     }
 
-    /// Every process that the server lists; those of clients are told to end, and have a second column. So is whoever reads changes of
-    /// rows, for what he reads goes on elsewhere; nobody waits for him, as he writes nothing.
+    /// Returns a query that lists all server processes and terminates the clients, whose second column is not NULL.
+    ///
+    /// It also terminates logical replication consumers, which must continue on the other cluster. They write nothing,
+    /// so their exit is not awaited.
     fn ending_clients(&self) -> String {
         let credentials = self.credentials();
         let [agent, upgrade, replication, rewind] = [

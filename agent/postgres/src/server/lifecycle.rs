@@ -1,4 +1,4 @@
-//! Starting the server.
+//! Starts the server.
 
 use crate::data_directory::control_file::ControlData;
 use crate::data_directory::data_dir::Condition;
@@ -7,22 +7,22 @@ use agent_core::pg::ControlState;
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(2);
-/// How long the server program may take to lock its data directory, and an earlier one to finish its exit.
+/// How long a new server may take to lock its data directory, or a previous one to exit.
 const LOCKED_WITHIN: Duration = Duration::from_secs(30);
 const ORPHANS_GONE_WITHIN: Duration = Duration::from_secs(5);
 /// The file that makes a server start as a standby.
 pub(crate) const STANDBY_SIGNAL: &str = "standby.signal";
 
 impl Instance {
-    /// Starts the server, always as a standby, and returns once it has locked its data directory. Whether and when it
-    /// takes connections is for [`Instance::observe`] to see.
+    /// Starts the server, always as a standby, and returns once it has locked its data directory. [`Instance::observe`]
+    /// shows when it accepts connections.
     ///
-    /// What is left of an earlier server without its postmaster is ended first: it can serve nobody any more, but could
-    /// still commit.
+    /// Orphaned processes of an earlier server are killed first, because they could still commit.
     ///
     /// # Errors
-    /// When the data directory cannot be used, a server already runs, or the program ends at once; the message then
-    /// carries the end of its log.
+    ///
+    /// Fails if the data directory is unusable, a server is already running, or the server exits immediately. The error
+    /// then includes the end of its log.
     pub async fn start(&self, conf: &ServerConf) -> Result<(), PgError> {
         let mut result = self.start_unnoted(conf).await;
         if matches!(result, Err(PgError::StartFailed { .. })) && self.leave_refused_out(conf).await? {
@@ -31,7 +31,7 @@ impl Instance {
         self.note(result)
     }
 
-    /// Puts out of force what the server's program refuses; true if there was anything.
+    /// Disables the settings that PostgreSQL rejects, on a blocking thread. Returns whether there were any.
     pub(crate) async fn leave_refused_out(&self, conf: &ServerConf) -> Result<bool, PgError> {
         let (instance, conf) = (self.clone(), conf.clone());
         let asking = tokio::task::spawn_blocking(move || instance.put_refused_out_of_force(&conf));
@@ -44,7 +44,7 @@ impl Instance {
     async fn start_unnoted(&self, conf: &ServerConf) -> Result<(), PgError> {
         self.adopt().await;
         if let Some(running) = self.process().current() {
-            // That a killed one has ended may not have been heard of yet.
+            // A server that was just stopped or killed may still appear to be running.
             if !running.is_stopping() && !self.target().has_struck(running.pid) {
                 return Err(PgError::StillRunning {
                     doing: "start the server",
@@ -75,7 +75,7 @@ impl Instance {
         }
         let pid = self.spawn_server(conf)?;
         if let Err(source) = self.note_identity(pid, true, LOCKED_WITHIN).await {
-            // It is a standby still, and stays one.
+            // The server is still a standby, and must not survive without a recorded identity.
             let killer = self.killer();
             let _ = tokio::task::spawn_blocking(move || killer.kill(ORPHANS_GONE_WITHIN)).await;
             return Err(PgError::Process {
@@ -118,8 +118,8 @@ impl Instance {
         Ok(())
     }
 
-    /// Ends what is left of an earlier server whose postmaster is gone, or whose data directory was moved away from under
-    /// it: nobody can tell it anything any more, and it could still commit.
+    /// Kills the processes of an earlier server whose postmaster has exited or whose data directory was moved. They can
+    /// no longer be controlled, but could still commit.
     pub(crate) fn end_remains(&self) -> Result<(), PgError> {
         if self.target().processes().is_ok_and(|left| left.is_empty()) {
             return Ok(());

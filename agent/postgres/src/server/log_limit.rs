@@ -9,7 +9,7 @@ const ROTATE_WITHIN: Duration = Duration::from_secs(5);
 /// Appended to the name of a log that was closed early.
 const CLOSED: &str = ".closed-";
 
-/// What to do with the logs.
+/// The logs to delete and to close.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Plan<'a> {
     delete: Vec<&'a Path>,
@@ -17,7 +17,7 @@ struct Plan<'a> {
     close: Option<&'a Path>,
 }
 
-/// `logs` has the newest first.
+/// Decides what to do with `logs`, which are sorted newest first.
 fn plan(logs: &[(PathBuf, u64)], limit: u64) -> Plan<'_> {
     let is_named = |path: &Path, text: &str| {
         path.file_name()
@@ -41,7 +41,7 @@ fn plan(logs: &[(PathBuf, u64)], limit: u64) -> Plan<'_> {
 }
 
 impl Instance {
-    /// Runs for as long as the agent does.
+    /// Enforces `limit` periodically, until the agent exits.
     pub async fn limit_logs(self, limit: u64) {
         let mut must_rotate = false;
         loop {
@@ -59,7 +59,7 @@ impl Instance {
         }
     }
 
-    /// Returns whether the server has to open a new log.
+    /// Deletes and renames logs. Returns whether the server must open a new one.
     fn trim_logs(&self, limit: u64) -> std::io::Result<bool> {
         let logs = self.logs();
         let Plan { delete, close } = plan(&logs, limit);

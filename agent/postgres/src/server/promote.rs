@@ -1,4 +1,4 @@
-//! Making a standby the primary, on the timeline that was reserved for it.
+//! Promotes a standby on the timeline that was reserved for it.
 
 use crate::configuration::reload::current_flush;
 use crate::sql::session::NO_TIMEOUT;
@@ -23,16 +23,18 @@ const SUMMARIZES: u32 = 17;
 const CHECKPOINT_STALL: Duration = Duration::from_secs(60);
 
 impl Instance {
-    /// Promotes this standby to the primary of timeline `reserved` and returns where its WAL stands.
+    /// Promotes this standby to primary on timeline `reserved`, and returns its WAL position. If a promotion is in
+    /// progress, waits for that one.
     ///
-    /// PostgreSQL takes the lowest number above its own for which there is no history file, so the numbers between are
-    /// taken up by files without content; they must stay, since standbys that follow ask for each of them. Called again
-    /// while a promotion is under way, this waits for that one.
+    /// PostgreSQL takes the lowest higher timeline that has no history file, so placeholder files fill the numbers in
+    /// between. They must remain, because standbys request each of them.
     ///
     /// # Errors
-    /// [`PgError::Timeline`] if the server would begin, or has begun, another timeline than the reserved one: before
-    /// the promotion nothing has happened; after it the server must be ended. [`PgError::Deadline`] if it is still in
-    /// recovery after `stall` without progress; it may leave it later, so it must be ended as well.
+    ///
+    /// * [`PgError::Timeline`] if the server would start, or has started, another timeline. Before the promotion
+    ///   nothing has changed; after it, the server must be killed.
+    /// * [`PgError::Deadline`] if recovery makes no progress for `stall`. It may still end later, so the server must be
+    ///   killed too.
     pub async fn promote(&self, reserved: TimelineId, stall: Duration) -> Result<Position, PgError> {
         let postmaster = self.begin_promotion(reserved).await?;
         let left_recovery = async {
@@ -67,9 +69,11 @@ impl Instance {
         }
     }
 
-    /// Asks the server to leave recovery on timeline `reserved`, if it has not been asked or has not done so; gives its postmaster's process id.
+    /// Requests a promotion to timeline `reserved`, unless it was requested or completed already. Returns the
+    /// postmaster's process ID.
     ///
     /// # Errors
+    ///
     /// As for [`promote`](Instance::promote).
     pub async fn begin_promotion(&self, reserved: TimelineId) -> Result<i32, PgError> {
         let postmaster = self
@@ -100,7 +104,7 @@ impl Instance {
         })?
     }
 
-    /// Makes `reserved` the next timeline that this server will begin.
+    /// Writes placeholder history files, so that `reserved` is the next timeline that this server starts.
     fn reserve_timelines(&self, reserved: TimelineId) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         let control = self.existing_control()?;
@@ -133,10 +137,7 @@ impl Instance {
         self.timed_checkpoint().await.map(drop)
     }
 
-    /// The same, returning the duration of the checkpoint without that of the login.
-    ///
-    /// # Errors
-    /// As for [`Instance::checkpoint`].
+    /// Like [`Instance::checkpoint`], and returns how long the checkpoint took, excluding the login.
     pub async fn timed_checkpoint(&self) -> Result<Duration, PgError> {
         let doing = "perform a checkpoint";
         let session = self.session(&[], SQL_WITHIN).await?;

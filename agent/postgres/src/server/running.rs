@@ -1,4 +1,4 @@
-//! A server that somebody else has started goes on running under this agent, if its operator wants that.
+//! Supports adopting a server that pgctl did not start, without restarting it.
 
 use crate::configuration::conf::{INCLUDE_FILE, setting_lines};
 use crate::server::lifecycle::STANDBY_SIGNAL;
@@ -17,10 +17,8 @@ pub(crate) fn is_external_standby(data_dir: &Path) -> bool {
 }
 
 impl Instance {
-    /// Lets the agent in to the running server, which is told nothing else yet. What the agent has configured before knows it already.
-    ///
-    /// # Errors
-    /// If the files with the server's access rules cannot be written.
+    /// Adds the agent's `pg_hba.conf` entries to the running server, and changes nothing else yet. Does nothing if an
+    /// agent has configured the server before.
     pub async fn enter(&self) -> Result<(), PgError> {
         if self.process().pid().is_none() || self.config().data_dir.join(INCLUDE_FILE).exists() {
             return Ok(());

@@ -1,4 +1,7 @@
-//! Stopping the server. Writing its buffers may take any time; consumers, clients and the archiver may not.
+//! Stops the server.
+//!
+//! Writing its buffers may take arbitrarily long. Logical consumers, clients and the archiver may not delay the
+//! shutdown.
 
 use crate::processes::proc_table::Process;
 use crate::processes::write_progress::WriteProgress;
@@ -15,25 +18,29 @@ const SLOW_POLL: Duration = Duration::from_millis(50);
 /// that is disconnected instead resumes from its slot.
 const CONSUMER_GRACE: Duration = Duration::from_millis(150);
 const CONSUMERS: &str = "SELECT active_pid FROM pg_get_replication_slots() WHERE slot_type = 'logical'";
-/// How long a shutdown may stall before the sessions that remain are taken for the cause.
+/// How long a shutdown may stall before the remaining sessions are assumed to be the cause.
 const SESSION_GRACE: Duration = Duration::from_secs(2);
 /// How long the processes may take to exit after each of SIGQUIT and SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Instance {
-    /// Stops the server. In [`StopMode::Fast`] this returns as soon as the control file says that it is shut down, since
-    /// no WAL can follow that; the process exits a little later ([`Instance::wait_exit`]). Nothing to stop is a success.
+    /// Stops the server, and succeeds if none is running.
+    ///
+    /// With [`StopMode::Fast`], this returns as soon as the control file records the shutdown, because no WAL can
+    /// follow. The processes exit a little later ([`Instance::wait_exit`]).
     ///
     /// # Errors
-    /// After `stall` without progress, naming the remaining processes. The server continues its shutdown.
+    ///
+    /// Fails after `stall` without progress, and names the remaining processes. The shutdown continues.
     pub async fn stop(&self, mode: StopMode, stall: Duration) -> Result<Stopped, PgError> {
         self.stop_with(mode, stall, None).await
     }
 
-    /// A fast shutdown while applications wait for the next primary.
+    /// Performs a fast shutdown while applications wait for the next primary.
     ///
     /// # Errors
-    /// As for [`Instance::stop`], and soon if a client's backend does not exit.
+    ///
+    /// As for [`Instance::stop`], but sooner if a client's backend does not exit.
     pub async fn stop_for_switchover(&self, stall: Duration) -> Result<Stopped, PgError> {
         // Consumers that are missed here are disconnected once the shutdown stalls.
         let consumers = self.control_values(DOING, CONSUMERS, CONSUMER_GRACE).await;
@@ -104,7 +111,8 @@ impl Instance {
         self.stopped()
     }
 
-    /// Members keep their WAL senders, because they need the shutdown checkpoint.
+    /// Terminates the WAL senders of external receivers. Members keep theirs, because they need the shutdown
+    /// checkpoint.
     fn disconnect_external_senders(&self) {
         let member = format!("walsender {} ", self.credentials().replication_user);
         for child in self.children() {
@@ -125,11 +133,12 @@ impl Instance {
         }
     }
 
-    /// Waits until the postmaster and all other processes of the server are gone. The last one is usually its log
+    /// Waits until the postmaster and all other server processes have exited. The last one is usually the logging
     /// collector.
     ///
     /// # Errors
-    /// After `stall` without progress, naming the remaining processes.
+    ///
+    /// Fails after `stall` without progress, and names the remaining processes.
     pub async fn wait_exit(&self, stall: Duration) -> Result<(), PgError> {
         let mut progress = WriteProgress::of(&["checkpointer", "startup", "archiver"]);
         let mut postmaster = self.postmaster();
@@ -198,7 +207,7 @@ impl Instance {
         })
     }
 
-    /// The server's processes by their titles, which tell sessions, their users and what they do.
+    /// Lists the remaining processes with their titles, which show each session's user and activity.
     fn blockers(&self) -> String {
         let titles: Vec<String> = self
             .target()

@@ -1,15 +1,15 @@
-//! The folder of the server's Unix sockets.
+//! Prepares the directory for the server's Unix sockets.
 
 use crate::{Instance, PgError};
 use agent_ports::service_manager;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
 
-/// How the names of the server's sockets, and of their lock files, begin.
+/// The name prefix of the server's sockets and their lock files.
 const SERVERS_OWN: &str = ".s.PGSQL.";
 
 impl Instance {
-    /// Sees to it that the server can make its sockets.
+    /// Ensures that the server's user can create files in the socket directory.
     pub(crate) fn prepare_socket_dir(&self) -> Result<(), PgError> {
         let dir = &self.config().socket_dir;
         crate::data_directory::durable_file::ensure_dir(dir, 0o755)?;
@@ -32,14 +32,15 @@ impl Instance {
         })
     }
 
-    /// systemd makes the folder of the agent's unit for root, and at each start of the agent gives root what is in there, too. Where
-    /// the node's file names it as the place of the sockets, it has to be the server's.
+    /// Gives the directory and its socket files to the server's user.
+    ///
+    /// systemd creates the unit's runtime directory for root, and resets the owner of its contents at each agent start.
     fn take_over(&self, dir: &Path) -> std::io::Result<()> {
         let (uid, gid) = self.server_account();
         for entry in std::fs::read_dir(dir)? {
             let entry = entry?;
             let ours = entry.file_name().to_string_lossy().starts_with(SERVERS_OWN);
-            // One with a second name may be anything.
+            // Skip a file with several hard links, because it could be any file on the system.
             if ours && entry.metadata()?.nlink() == 1 {
                 lchown(entry.path(), Some(uid), Some(gid))?;
             }

@@ -1,4 +1,4 @@
-//! Cutting a standby off its upstream: the half of a pledge that happens in the server.
+//! Disconnects a standby from its upstream, which is the server's part of a pledge.
 
 use crate::processes::proc_table::Process;
 use crate::sql::observe::PLEDGE_QUERY_TIMEOUT;
@@ -9,24 +9,26 @@ use nix::unistd::Pid;
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(1);
-/// When the walreceiver is told to end directly: the process that would end it may be waiting in the replay.
+/// When the agent signals the WAL receiver itself. The startup process would normally stop it, but may be blocked in
+/// replay.
 const NUDGE_AFTER: Duration = Duration::from_millis(100);
-/// For how long the walreceiver must have been seen gone.
+/// How long the WAL receiver must have been absent.
 const QUIET: Duration = Duration::from_millis(5);
 /// How long the shell around an interrupted `restore_command` may take to exit.
 const RESTORE_SHELL_WITHIN: Duration = Duration::from_secs(3);
 const DEADLINE: Duration = Duration::from_secs(5);
 
 impl Instance {
-    /// Puts a configuration without upstream into force, waits until the walreceiver is gone, and tells how far the WAL
-    /// reaches then. From here on this standby acknowledges nothing to anybody.
+    /// Applies a configuration without an upstream, waits for the WAL receiver to exit, and returns the end of WAL.
+    /// From then on, this standby acknowledges no commit.
     ///
-    /// A walreceiver that the server had asked for a moment earlier cannot come up later and stream: the password file
-    /// is emptied before anything else, and only our access rule lets the replication role in.
+    /// A WAL receiver that was requested just before cannot start streaming later: the password file is emptied first,
+    /// and the agent's `pg_hba.conf` entry requires the replication role's password.
     ///
     /// # Errors
-    /// When `conf` has an upstream, the server is no standby, or the receiver does not end within some seconds. The
-    /// caller must then not pledge.
+    ///
+    /// Fails if `conf` has an upstream, the server is not a standby, or the receiver does not exit within a few
+    /// seconds. The caller must then report no position.
     pub async fn cut_upstream(&self, conf: &ServerConf) -> Result<Position, PgError> {
         let doing = "disconnect the standby from its upstream";
         if conf.upstream.is_some() {
@@ -74,7 +76,7 @@ impl Instance {
         self.caught_up_position(DEADLINE).await
     }
 
-    /// The shells in which the startup process is running the operator's `restore_command`.
+    /// Returns the shells in which the startup process is running the operator's `restore_command`.
     fn restore_shells(&self) -> Vec<Process> {
         let postmaster = self
             .postmaster_process()
@@ -92,8 +94,8 @@ impl Instance {
         }
     }
 
-    /// Ends the operator's `restore_command`, which would delay replay and promotion. If its shell must be killed too, the
-    /// server restarts.
+    /// Stops the operator's `restore_command`, which would delay replay and promotion. If its shell must be killed too,
+    /// the server restarts.
     async fn end_restore_command(&self) {
         let begun = Instant::now();
         while let shells = self.restore_shells()
@@ -109,7 +111,7 @@ impl Instance {
         }
     }
 
-    /// The end of the WAL, waiting for a server that still reads what was on its disk.
+    /// Returns the end of WAL, after waiting for the server to read all the WAL on its disk.
     async fn caught_up_position(&self, deadline: Duration) -> Result<Position, PgError> {
         let begun = Instant::now();
         loop {
@@ -120,7 +122,7 @@ impl Instance {
         }
     }
 
-    /// SIGTERM to the walreceiver, if that process is one of this server's.
+    /// Sends SIGTERM to `pid`, if it is this server's WAL receiver.
     fn end_receiver(&self, pid: i32) {
         let ours = self
             .target()
@@ -129,7 +131,7 @@ impl Instance {
             .into_iter()
             .find(|process| process.pid == pid);
         if ours.is_some_and(|process| process.title().contains("walreceiver")) {
-            // If it has ended meanwhile, all is well.
+            // The process may already have exited.
             let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
         }
     }

@@ -1,7 +1,7 @@
 //! The sessions that the agent keeps open, so that monitoring, pledging and promotion need no new login.
 //!
-//! A caller's timeout never closes such a session. The login or statement continues, and the next caller waits for it,
-//! so a slow server is not handed one abandoned backend after another.
+//! A caller's timeout never closes such a session. The login or statement continues and the next caller waits for it,
+//! so abandoned backends do not accumulate on a slow server.
 
 use crate::sql::session::{NO_TIMEOUT, Session, TEMPLATE};
 use crate::{Instance, PgError};
@@ -136,12 +136,12 @@ impl PersistentSession {
 /// The persistent sessions of one instance.
 pub(crate) struct ControlSessions {
     main: PersistentSession,
-    /// In another database, for when a system catalog of the usual one is locked. A standby keeps such a lock of a
-    /// failed primary until the promotion, even across restarts.
+    /// A session in another database, used when a system catalog of the usual one is locked. A standby keeps such a
+    /// lock of a failed primary until the promotion, even across restarts.
     fallback: PersistentSession,
     /// For the first commit of an epoch, which waits for standbys.
     pub first_commit: PersistentSession,
-    /// The same in the fallback database.
+    /// Like `first_commit`, in the fallback database.
     pub first_commit_fallback: PersistentSession,
     main_silent_since: Mutex<Option<Instant>>,
 }
@@ -220,7 +220,7 @@ impl Instance {
         let main = sessions.main.run(self, move |open| {
             async move {
                 let answer = on_main(open).await?;
-                // Also if the fallback session was faster.
+                // Reset this here, so that it also happens if the fallback session was faster.
                 *instance.control().main_silent_since() = None;
                 Ok(answer)
             }
@@ -252,7 +252,7 @@ impl Instance {
         }
     }
 
-    /// The rows of `sql`, through [`Instance::with_control`].
+    /// Runs `sql` through [`Instance::with_control`] and returns its rows.
     pub(crate) async fn control_rows(
         &self,
         doing: &'static str,
@@ -266,7 +266,7 @@ impl Instance {
         .await
     }
 
-    /// The non-null values that `sql` returns.
+    /// Runs `sql` through [`Instance::with_control`] and returns its non-null values.
     pub(crate) async fn control_values(
         &self,
         doing: &'static str,

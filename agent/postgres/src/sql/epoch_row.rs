@@ -39,7 +39,7 @@ impl Instance {
         };
         let fallback = async {
             tokio::time::sleep(FALLBACK_AFTER).await;
-            // Another database is of no use to a commit that waits for a standby.
+            // If the session is open, the commit is waiting for a standby, and another database would not help.
             if self.process().pid().is_some_and(|pid| session.is_open_to(pid)) {
                 return None;
             }

@@ -7,7 +7,8 @@ use agent_core::vitals::Connections;
 use std::time::{Duration, Instant};
 
 const DOING: &str = "check whether the server responds";
-/// The number of client sessions, their limit, and whether an application is being served or is waiting for WAL.
+/// Selects the number of client sessions, their limit, and whether an application is being served or is waiting for
+/// WAL.
 const CLIENTS: &str = "SELECT count(*), \
     current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int \
     - coalesce(current_setting('reserved_connections', true)::int, 0), \
@@ -15,7 +16,7 @@ const CLIENTS: &str = "SELECT count(*), \
       OR state = 'active' AND coalesce(wait_event_type IN ('Timeout', 'Client'), true))) IS TRUE, \
     bool_or(application_name NOT LIKE 'pgctl-%' AND wait_event ILIKE 'WAL%') IS TRUE \
     FROM pg_stat_get_activity(NULL) WHERE backend_type = 'client backend'";
-/// Waits for no standby, and for no lock for long.
+/// The commit probe waits for no standby, and only briefly for locks.
 const COMMIT_SETTINGS: [&str; 3] = [
     "synchronous_commit=local",
     "client_min_messages=warning",
@@ -24,21 +25,21 @@ const COMMIT_SETTINGS: [&str; 3] = [
 /// How often the agent's sequences are checked.
 const SETUP_EVERY: Duration = Duration::from_secs(60);
 
-/// What came of one question.
+/// The outcome of one probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Beat {
-    /// It was answered, if only by a refusal.
+    /// The server responded, possibly with an error.
     Answered,
-    /// It tells nothing: there is no server, it still starts or already stops, or the question does not apply to it.
+    /// The probe is inconclusive: the server is stopped, starting or stopping, or the probe does not apply to it.
     Nothing,
-    /// Nobody answered.
+    /// The server did not respond.
     Silent(String),
 }
 
-/// A question on a session that is kept open.
+/// Probes the server with a query on the persistent control session.
 #[derive(Default)]
 pub struct KeptPulse {
-    /// The newest answer.
+    /// The connection counts from the latest response.
     pub connections: Option<Connections>,
     /// An application's query was running or had just finished.
     pub serves_clients: bool,
@@ -46,7 +47,7 @@ pub struct KeptPulse {
     pub clients_wait_for_wal: bool,
 }
 
-/// A commit on a session that is kept open.
+/// Probes the server with a commit on a persistent session.
 #[derive(Default)]
 pub struct CommitPulse {
     session: Option<(i32, Session)>,
@@ -58,7 +59,7 @@ pub struct CommitPulse {
 }
 
 impl KeptPulse {
-    /// Asks once, within `deadline`.
+    /// Runs the probe once, within `deadline`.
     pub async fn beat(&mut self, instance: &Instance, deadline: Duration) -> Beat {
         *self = KeptPulse::default();
         let Some(pid) = instance.process().pid() else {
@@ -79,7 +80,7 @@ impl KeptPulse {
 }
 
 impl CommitPulse {
-    /// Commits once, within `deadline`, where the server is a primary.
+    /// Commits once within `deadline`, if the server is a primary.
     pub async fn beat(&mut self, instance: &Instance, deadline: Duration) -> Beat {
         let Some(pid) = instance.process().pid() else {
             *self = CommitPulse::default();
@@ -96,7 +97,7 @@ impl CommitPulse {
         }
     }
 
-    /// False on a standby.
+    /// Returns false on a standby, without committing.
     async fn commit(&mut self, instance: &Instance, pid: i32, deadline: Duration) -> Result<bool, PgError> {
         let session = kept(&mut self.session, instance, pid, &COMMIT_SETTINGS, deadline).await?;
         let recovering = "SELECT pg_is_in_recovery()";
@@ -133,7 +134,7 @@ impl CommitPulse {
 }
 
 impl Instance {
-    /// Opens a session, asks once, and closes it, within `deadline`.
+    /// Opens a new session and runs one query, within `deadline`.
     pub async fn fresh_beat(&self, deadline: Duration) -> Beat {
         let Some(pid) = self.process().pid() else {
             return Beat::Nothing;
@@ -153,7 +154,7 @@ impl Instance {
         self.beat_of(pid, result)
     }
 
-    /// Whether the postmaster can run. One that cannot accepts no connections, while open sessions continue.
+    /// Checks that the postmaster can run. If it cannot, open sessions continue but no connection is accepted.
     #[must_use]
     pub fn postmaster_beat(&self) -> Beat {
         match self.postmaster_process() {
@@ -168,8 +169,7 @@ impl Instance {
         }
     }
 
-    /// How many starts of the server did not last, since this agent started: it ended within half a minute, and nobody had
-    /// told or made it to.
+    /// Returns how often the server has exited unexpectedly within 30 s of its start, since this agent started.
     #[must_use]
     pub fn crashes(&self) -> u64 {
         self.process().crashes()
@@ -183,14 +183,14 @@ impl Instance {
             Ok(()) | Err(PgError::Sql { .. }) => Beat::Answered,
             Err(PgError::NotReady { .. }) => Beat::Nothing,
             Err(error) if is_full(&error) => Beat::Answered,
-            // Until a server has served its first session it may just not have come that far.
+            // A server that has not served its first session may still be starting.
             Err(PgError::Connect { answered: false, .. }) if !self.has_served(pid) => Beat::Nothing,
             Err(error) => Beat::Silent(error.to_string()),
         }
     }
 }
 
-/// The session to the present postmaster, opened if there is none.
+/// Returns the cached session to postmaster `pid`, opening one if necessary.
 async fn kept<'a>(
     kept: &'a mut Option<(i32, Session)>,
     instance: &Instance,

@@ -7,7 +7,7 @@ use crate::PgError;
 use crate::sql::session::{NO_TIMEOUT, Session};
 
 const DOING: &str = "create the agent's sequences";
-/// `IF NOT EXISTS` does not see what another session is about to commit.
+/// Takes an advisory lock, because `IF NOT EXISTS` does not see what another session is about to commit.
 const BEGIN: &str = "SET TRANSACTION READ WRITE; SELECT pg_advisory_xact_lock(hashtextextended('pgctl', 0))";
 const CREATE: &str = "CREATE SCHEMA IF NOT EXISTS pgctl; CREATE SEQUENCE IF NOT EXISTS pgctl.epoch MINVALUE 0; \
     CREATE SEQUENCE IF NOT EXISTS pgctl.epoch_unix_us; CREATE SEQUENCE IF NOT EXISTS pgctl.pulse_unix_us";

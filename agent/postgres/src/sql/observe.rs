@@ -1,4 +1,6 @@
-//! One look at the server: what the agents decide by. It takes a second at most, whatever state server and disk are in.
+//! Observes the server and its data directory. The result is the input of the agents' decisions.
+//!
+//! An ordinary observation takes at most about a second, whatever the state of the server and its disk.
 
 use crate::configuration::pending_restart::PendingRestart;
 use crate::data_directory::control_file::{ControlData, StandbyLimits};
@@ -24,18 +26,18 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long server and disk may take for their parts of a look.
+/// How long the server may take to respond. The next constant is the limit for the disk.
 const SERVER_DEADLINE: Duration = Duration::from_millis(600);
 const DISK_DEADLINE: Duration = Duration::from_millis(300);
 /// How long each query for a pledge may take. A failover cannot do without the answer, however busy the standby is.
 pub(crate) const PLEDGE_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What is remembered between looks. The process ids say of which server a thing is known.
+/// State that is kept between observations. A field that stores a process ID says for which postmaster its fact holds.
 #[derive(Default)]
 pub(crate) struct Memory {
-    /// All WAL that was on disk at the start has been replayed.
+    /// The postmaster that has replayed all WAL that was on disk at its start.
     caught_up: AtomicI32,
-    /// A session could be opened.
+    /// The postmaster to which a session has been opened.
     connected: AtomicI32,
     /// Limits the pending logins in each database.
     pub(crate) logins: Mutex<BTreeMap<String, Arc<tokio::sync::Semaphore>>>,
@@ -44,35 +46,35 @@ pub(crate) struct Memory {
     control: Mutex<Option<ControlData>>,
     mark: Mutex<DataMark>,
     pub(crate) granted: Mutex<Option<Position>>,
-    /// A promotion to that timeline was asked for.
+    /// The postmaster and timeline of a requested promotion.
     promoting: Mutex<Option<(i32, TimelineId)>>,
     following: Watch,
-    /// Settings that people made and that do not take effect, with the reason.
+    /// The operator's settings that have no effect, each with the reason.
     without_effect: Mutex<Vec<String>>,
     lowered: Mutex<Vec<String>>,
     pub(crate) outside_slots: OutsideSlots,
-    /// What the control file had of them when the configuration was written.
+    /// The standby limits in the control file when the configuration was last written.
     limits: Mutex<Option<StandbyLimits>>,
-    /// The server refused the agent's sessions ever since it was started, with this.
+    /// The error with which the server has rejected the agent's sessions since it started.
     pub(crate) denied: Mutex<Option<String>>,
-    /// The database to connect to, where there is no `postgres`.
+    /// The database to connect to if `postgres` is unavailable.
     pub(crate) database: Mutex<Option<String>>,
-    /// The server's logs and their sizes when it was started.
+    /// The server's log files and their sizes when it was started.
     logs: Mutex<Vec<(PathBuf, u64)>>,
-    /// At most one look waits for the disk, so that a hung disk does not eat up the threads.
+    /// Allows one disk access at a time, so that a hung disk does not exhaust the blocking threads.
     disk: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// What the disk tells.
+/// The part of an observation that comes from the disk.
 #[derive(Default)]
 struct DiskLook {
     control: Option<ControlData>,
-    /// Of the data directory, where no server runs.
+    /// The condition of the data directory, if no server is running.
     condition: Option<Condition>,
-    /// How the last server ended, if nobody had told it to.
+    /// How the last server exited, if that was unexpected.
     ended: Option<String>,
     mark: DataMark,
-    /// A copy that no server has recovered yet.
+    /// Whether the directory is a backup that no server has recovered yet.
     unrecovered: bool,
     external_standby: bool,
     slot_names: Option<Vec<String>>,
@@ -103,21 +105,21 @@ impl Memory {
         *self.limits.lock().unwrap_or_else(PoisonError::into_inner) = limits;
     }
 
-    /// `lowered`: those that a restart of the primary where it is would put into force.
+    /// `lowered` names the parameters that take effect when the primary is restarted in place.
     pub(crate) fn set_without_effect(&self, settings: Vec<String>, lowered: Vec<String>) {
         *self.without_effect.lock().unwrap_or_else(PoisonError::into_inner) = settings;
         *self.lowered.lock().unwrap_or_else(PoisonError::into_inner) = lowered;
     }
 
-    /// Settings may have changed: ask for those that wait for a restart at the next look.
+    /// Makes the next observation query the settings that need a restart.
     pub(crate) fn settings_changed(&self) {
         self.pending.invalidate();
     }
 }
 
 impl Instance {
-    /// Whether the primary has changed what a standby must not have less of, since this standby's configuration was written: what its
-    /// operators want may take effect now, or wait for a restart.
+    /// Returns whether the primary has changed a standby limit, such as `max_connections`, since this standby's
+    /// configuration was written. The operator's value may now apply, or need a restart.
     #[must_use]
     pub fn limits_have_changed(&self) -> bool {
         let control = self
@@ -133,7 +135,7 @@ impl Instance {
         written.is_some_and(|written| control.is_some_and(|control| control.limits != written))
     }
 
-    /// Looks at the server, in at most about a second.
+    /// Observes the server, in at most about a second.
     pub async fn observe(&self) -> PgObservation {
         self.observe_within(SERVER_DEADLINE).await
     }
@@ -229,7 +231,8 @@ impl Instance {
         }
     }
 
-    /// Which data directory is there now; `None` where none is, where it has no mark, and where the disk does not answer.
+    /// Returns the data directory's ID. `None` if it is missing, has no ID or has diverged, or if the disk does not
+    /// respond.
     pub async fn data_id(&self) -> Option<DataId> {
         let instance = self.clone();
         let mark = self
@@ -238,10 +241,7 @@ impl Instance {
         mark.filter(|mark| mark.strayed.is_none())?.id
     }
 
-    /// Notes in the data directory that nothing in it counts until it was rewound or replaced.
-    ///
-    /// # Errors
-    /// When that cannot be written.
+    /// Marks the data directory as diverged until it is rewound or replaced.
     pub async fn mark_strayed(&self, why: &str) -> Result<(), PgError> {
         let instance = self.clone();
         let why = why.to_owned();
@@ -256,7 +256,7 @@ impl Instance {
         })?
     }
 
-    /// The highest number that a timeline known here has or had, whoever began it.
+    /// Returns the highest timeline that this node has or had, whichever server created it.
     pub async fn newest_timeline(&self) -> Option<TimelineId> {
         let instance = self.clone();
         let on_disk = self
@@ -265,11 +265,12 @@ impl Instance {
         on_disk.flatten().max(self.strayed_on())
     }
 
-    /// How far this standby's durable WAL reaches, and on which timeline.
+    /// Returns the end of this standby's durable WAL, with its timeline.
     ///
     /// # Errors
-    /// When no standby answers, or it has not yet read all the WAL that was on its disk when it was started: until
-    /// then nobody knows where that ends.
+    ///
+    /// Fails if no standby responds. Also fails until it has read all WAL that was on disk at its start, because the
+    /// end is unknown before that.
     pub async fn tail_position(&self) -> Result<Position, PgError> {
         let look = self.ask(PLEDGE_QUERY_TIMEOUT).await?;
         let doing = "determine the standby's WAL position";
@@ -288,7 +289,7 @@ impl Instance {
         })
     }
 
-    /// Asks the server over the kept session; tries a new one once if that has broken.
+    /// Runs the status query on the control session. Retries once if the connection was lost.
     pub(crate) async fn ask(&self, deadline: Duration) -> Result<Look, PgError> {
         let begun = Instant::now();
         match self.ask_once(deadline).await {
@@ -326,7 +327,7 @@ impl Instance {
         if !look.standby {
             self.control().vacate_template();
         }
-        // What lies beyond its target on the disk of a restored server is not for it.
+        // A restored server is caught up at its target, although it has later WAL on disk.
         let at_target = look.paused == Some(true) && look.has_target == Some(true);
         if look.standby && (look.receive.is_some() || look.waits_for_wal() || at_target) {
             self.memory().caught_up.store(postmaster, Ordering::SeqCst);
@@ -339,7 +340,7 @@ impl Instance {
         Ok(look)
     }
 
-    /// `None` where no server runs.
+    /// Returns `None` if no server is running.
     async fn look_at_server(&self, timeout: Duration) -> Option<Result<Look, Server>> {
         let pid = self.process().pid()?;
         if self
@@ -351,7 +352,7 @@ impl Instance {
             return Some(Err(Server::Unresponsive { why }));
         }
         let look = self.ask(timeout).await;
-        // It may have died while it was asked; what it said then is no news.
+        // Discard the result if the server died during the query.
         self.process().pid()?;
         Some(look.map_err(|error| match error {
             PgError::NotReady { .. } => Server::Starting,
@@ -359,8 +360,8 @@ impl Instance {
         }))
     }
 
-    /// What to make of a server that did not answer: one that never did may still be on its way up, but only a live
-    /// postmaster without a socket is; one that has the socket open and stays silent is hung.
+    /// Classifies a server whose status query failed. If it has never served a session and the connection failed, it
+    /// counts as starting. Otherwise it is unresponsive.
     fn silent(&self, pid: i32, error: &PgError) -> Server {
         let never_answered = !self.has_served(pid);
         match error {
@@ -385,7 +386,7 @@ impl Instance {
         }
     }
 
-    /// What the running server answers to the agent, if it has never let it in.
+    /// Returns the running server's login error, if it has never accepted the agent.
     fn denied(&self) -> Option<String> {
         let pid = self.process().pid()?;
         let denied = self
@@ -396,12 +397,12 @@ impl Instance {
         denied.clone().filter(|_| !self.has_served(pid))
     }
 
-    /// Whether the postmaster `pid` has ever served a session of ours.
+    /// Returns whether postmaster `pid` has ever served a session of the agent.
     pub(crate) fn has_served(&self, pid: i32) -> bool {
         self.memory().connected.load(Ordering::SeqCst) == pid
     }
 
-    /// If the disk does not answer, the control file is the last one seen and the rest unknown.
+    /// Reads the data directory. If the disk does not respond, returns the last known control file and identity.
     async fn look_at_disk(&self) -> DiskLook {
         let instance = self.clone();
         let running = self.process().pid().is_some();
@@ -455,7 +456,7 @@ impl Instance {
             None => DiskLook {
                 control: *last,
                 mark: last_mark.clone(),
-                // Not ruled out, so it must not be promoted at bootstrap.
+                // An external standby cannot be ruled out, so the node must not be promoted at bootstrap.
                 external_standby: true,
                 ..DiskLook::default()
             },
@@ -473,7 +474,7 @@ impl Instance {
         }
     }
 
-    /// Does `work` where it may block on the disk; `None` if it takes too long.
+    /// Runs `work` on a blocking thread. Returns `None` if it takes too long.
     pub(crate) async fn on_disk<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -506,8 +507,8 @@ impl Instance {
         .unwrap_or(unknown)
     }
 
-    /// A standby whose end of WAL is not known yet counts as starting: to report a lower position than it has could
-    /// lose an acknowledged commit that lies beyond.
+    /// A standby whose end of WAL is not known yet counts as starting. Reporting too low a position could lose an
+    /// acknowledged commit beyond it.
     fn as_standby(&self, look: Look) -> Server {
         let Some(position) = self.position_of(&look) else {
             return Server::Starting;
@@ -530,7 +531,7 @@ impl Instance {
             confirmed.conf.synchronous_standby_names != look.synchronous_standby_names
         };
         if self.confirmed().as_ref().is_some_and(changed) {
-            // Somebody else has changed it: it is to be read again, although the agent has nothing new to write.
+            // The setting was changed externally. Force a reload, although the agent has nothing new to write.
             self.set_confirmed(None);
         }
         let timeline = look
@@ -562,7 +563,7 @@ impl Instance {
         })
     }
 
-    /// The end of a standby's durable WAL; `None` until it has read all that was on its disk at the start.
+    /// Returns the end of a standby's durable WAL, or `None` until it has read all WAL that was on disk at its start.
     fn position_of(&self, look: &Look) -> Option<Position> {
         let pid = self.process().pid()?;
         if self.memory().caught_up.load(Ordering::SeqCst) != pid {
@@ -579,7 +580,7 @@ impl Instance {
                     .unwrap_or(control.file.timeline)
             }
         };
-        // A copy that was begun on this timeline may lack its history, and then lies on it with all its WAL.
+        // A copy that was started on this timeline may lack its history file. All its WAL is then on this timeline.
         let owner = self
             .history(timeline)
             .map_or(timeline, |history| wal_files::owner_of(&history, lsn));

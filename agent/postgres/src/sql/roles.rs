@@ -1,4 +1,4 @@
-//! The two roles that the nodes use with each other.
+//! Maintains the roles that nodes use for replication, rewinds and upgrades.
 
 use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::configuration::hba::UPGRADE_ROLE;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 const DOING: &str = "create the roles for replication and rewind";
 const WITHIN: Duration = Duration::from_secs(5);
-/// What `pg_rewind` calls on its source.
+/// The functions that `pg_rewind` calls on its source.
 const REWIND_FUNCTIONS: [&str; 4] = [
     "pg_ls_dir(text, boolean, boolean)",
     "pg_stat_file(text, boolean)",
@@ -17,14 +17,15 @@ const REWIND_FUNCTIONS: [&str; 4] = [
 ];
 
 impl Instance {
-    /// On a primary: sees to it that both roles exist with their passwords and rights, and are no superusers. May be
-    /// repeated. The passwords never reach the server or its log: only their SCRAM verifiers do.
+    /// On a primary, ensures that the replication and rewind roles exist with their passwords and privileges.
+    /// Idempotent. Only the SCRAM verifiers are sent, so the passwords never reach the server or its log.
     ///
     /// # Errors
-    /// [`PgError::RoleIsSuperuser`] if a superuser of one of the names exists; otherwise when the server refuses.
+    ///
+    /// Returns [`PgError::RoleIsSuperuser`] if a superuser has one of the names.
     pub async fn ensure_roles(&self) -> Result<(), PgError> {
         let credentials = self.credentials();
-        // Not waiting for standbys: none may be able to connect before its role is there.
+        // Commit locally, because no standby may be able to connect until its role exists.
         let settings = ["synchronous_commit=local"];
         let session = self.session(&settings, WITHIN).await?;
         let (replication, rewind) = (&credentials.replication_user, &credentials.rewind_user);
@@ -48,7 +49,7 @@ impl Instance {
             grants.push(format!("GRANT pg_checkpoint TO {}", quote_name(rewind)));
         }
         if self.major() >= 16 {
-            // A node comes back to the cluster also when clients have taken all other connections.
+            // This lets a node rejoin even if clients have taken all other connections.
             grants.push(format!(
                 "GRANT pg_use_reserved_connections TO {}",
                 quote_name(rewind)
@@ -57,11 +58,8 @@ impl Instance {
         session.execute(DOING, &grants.join("; "), WITHIN).await
     }
 
-    /// Puts the passwords that were set last into force: in the file that the walreceiver reads, and on a primary in the roles. A server
-    /// that does not run gets them when it is started.
-    ///
-    /// # Errors
-    /// When the server does not answer or refuses.
+    /// Applies the latest passwords to the WAL receiver's password file and, on a primary, to the roles. A stopped
+    /// server gets them at its start.
     pub async fn take_up_credentials(&self) -> Result<(), PgError> {
         let Some(conf) = self.last_conf().filter(|_| self.process().current().is_some()) else {
             return Ok(());
@@ -76,7 +74,8 @@ impl Instance {
     }
 }
 
-/// The SQL that makes the role of an upgrade, or gives it that password. The password itself never reaches the server.
+/// Returns the SQL that creates the upgrade's role or sets its password. It contains only the password's SCRAM
+/// verifier.
 #[must_use]
 pub fn role_for_upgrades(password: &str) -> String {
     let verifier = sql_literal(&postgres_protocol::password::scram_sha_256(password.as_bytes()));

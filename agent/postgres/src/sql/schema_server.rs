@@ -1,4 +1,4 @@
-//! What schema changes ask of this server: sessions, its schema as SQL, and an empty server of the same version.
+//! Implements [`SchemaServer`]: the sessions, schema dumps and temporary servers that schema changes need.
 
 use crate::sql::session::{Session, said};
 use crate::{Instance, PgError, while_program_works};
@@ -10,9 +10,9 @@ use std::time::Duration;
 use tokio_postgres::error::SqlState;
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// The name by which sessions of rollouts are known to the server, and found again if their agent has died.
+/// The `application_name` of rollout sessions. It identifies them again after their agent has died.
 pub const ROLLOUT_APPLICATION: &str = "pgctl-rollout";
-/// How the agent's own watching sessions are called.
+/// The `application_name` of the agent's monitoring sessions.
 const WATCHER_APPLICATION: &str = "pgctl-agent";
 /// How long `pg_dump` may wait for one response.
 const DUMP_STALL: Duration = Duration::from_secs(120);
@@ -37,7 +37,7 @@ fn sql_error(error: &tokio_postgres::Error) -> SqlError {
     }
 }
 
-/// A refusal to let a session in is as good as an answer where the server says why.
+/// Converts a failed login. It keeps its SQLSTATE if the server rejected the role, password or database.
 pub(crate) fn not_opened(error: &PgError) -> SqlError {
     let message = error.to_string();
     let refused = [
@@ -98,7 +98,7 @@ impl SchemaServer for Instance {
             let mut command = self.account().command(&path, |_| {});
             command
                 .args(["--schema-only", "--no-password", "--exclude-schema=pgctl"])
-                // Waiting for a lock, it would stand in the queue behind a change.
+                // Without a timeout, `pg_dump` would queue for a lock behind a schema change.
                 .arg("--lock-wait-timeout=5000")
                 .arg(format!("--host={}", self.config().socket_dir.display()))
                 .arg(format!("--port={}", self.config().port))

@@ -1,5 +1,6 @@
-//! An empty server of the same version, to try statements on. It listens on a socket in a folder of its own, and ends and
-//! vanishes with the value that stands for it.
+//! A temporary, empty server of the same version, for testing statements.
+//!
+//! It listens only on a socket in its own directory. Dropping it stops the server and removes the directory.
 
 use crate::Instance;
 use crate::configuration::hba::SUPERUSER;
@@ -15,12 +16,12 @@ use std::time::{Duration, Instant};
 const READY_WITHIN: Duration = Duration::from_secs(60);
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// Its port is only a part of its socket's name.
+/// The port is only part of the socket's name.
 const PORT: u16 = 5432;
 
-/// A running server and its folder.
+/// A running temporary server and its directory.
 pub(crate) struct Scratch {
-    /// Before the folder, so that nothing runs in a folder that is being removed.
+    /// Declared before the directory, so that the server stops before the directory is removed.
     process: Postmaster,
     _folder: Folder,
     socket_dir: PathBuf,
@@ -31,7 +32,7 @@ struct Postmaster(Child);
 
 impl Drop for Postmaster {
     fn drop(&mut self) {
-        // An immediate shutdown: it takes its children with it, and keeps nothing.
+        // An immediate shutdown also terminates the children, and skips the checkpoint.
         let pid = i32::try_from(self.0.id()).map(nix::unistd::Pid::from_raw);
         let told = pid.map(|pid| nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGQUIT));
         if !matches!(told, Ok(Ok(()))) {
@@ -51,7 +52,7 @@ impl Drop for Folder {
     }
 }
 
-/// Makes and starts one.
+/// Initializes and starts a temporary server.
 pub(crate) async fn start(instance: &Instance) -> Result<Scratch, String> {
     let folder = tokio::task::spawn_blocking({
         let instance = instance.clone();
@@ -129,20 +130,23 @@ pub(crate) async fn start(instance: &Instance) -> Result<Scratch, String> {
     Ok(scratch)
 }
 
-/// The kernel ends it with the agent: nobody else knows of it. To the kernel the parent is the thread that starts it, so that
-/// has to be one of the runtime's own, which last as long as the agent, and none of those that it lends for blocking work.
+/// Makes the kernel stop the server when the agent exits, because nothing else would.
+///
+/// The kernel treats the spawning thread as the parent. So this must run on a runtime worker, which lives as long as
+/// the agent, and not on a blocking thread.
 #[allow(unsafe_code, reason = "the signal is asked for between fork and exec")]
 fn dies_with_the_agent(command: &mut std::process::Command) {
     // SAFETY: between fork and exec this makes one system call and allocates nothing.
     unsafe {
-        // Behind the change of user, which would take it back.
+        // This must follow the change of user, which would reset the signal.
         command.pre_exec(|| {
             nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGQUIT).map_err(std::io::Error::from)
         });
     }
 }
 
-/// A folder of the server's user's, where paths of sockets are short. What an agent that died has left of one is removed.
+/// Creates a directory owned by the server's user, with a path short enough for a socket. Removes any leftover of an
+/// agent that died.
 fn folder(instance: &Instance) -> Result<Folder, String> {
     let name = format!("pgctl-scratch-{}", instance.config().port);
     let path = std::env::temp_dir().join(name);
@@ -159,7 +163,7 @@ fn folder(instance: &Instance) -> Result<Folder, String> {
     Ok(Folder(path))
 }
 
-/// Lets the agent in, and nobody else who is not the server's own user.
+/// Writes access rules that admit only the agent, root and the server's own user.
 fn write_access(instance: &Instance, data: &Path) -> Result<(), String> {
     let name = &instance.account().name;
     for (file, text) in [

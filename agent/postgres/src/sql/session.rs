@@ -1,4 +1,4 @@
-//! SQL sessions whose every step has a deadline on our side: a hung server must cost an answer, never the agent.
+//! SQL sessions with a client-side timeout on every step, so that a hung server never hangs the agent.
 
 use crate::{Instance, PgError};
 use pg_client::{Target, text_rows};
@@ -12,18 +12,18 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{AsyncMessage, Client, Row, Statement};
 
 const APPLICATION: &str = "pgctl-agent";
-/// The database that the agents keep their few objects in, unless it was renamed.
+/// The database that holds the agents' few objects, unless it was renamed.
 const DATABASE: &str = "postgres";
-/// It is there on every server. `CREATE DATABASE` needs it for itself, so that nobody may stay in it.
+/// This database exists on every server. Sessions must not stay in it, because they block `CREATE DATABASE`.
 pub(crate) const TEMPLATE: &str = "template1";
 /// For work that its caller supervises in another way.
 pub const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
-/// A login that waits for a lock occupies a backend even after its client has left, so the agent never leaves one, and
-/// starts no more than this many at a time in each database.
+/// A login that waits for a lock occupies a backend even after its client has left. So the agent never abandons one,
+/// and starts at most this many at a time in each database.
 const MAX_PENDING_LOGINS: usize = 3;
 
-/// One session. Dropping it closes the connection without a cancel request: a wait for a synchronous standby that
-/// was going on goes on in the server, and nothing is released early.
+/// A SQL session. Dropping it closes the connection without a cancel request, so a wait for a synchronous standby
+/// continues in the server and no commit is released early.
 pub struct Session {
     client: Client,
     notices: mpsc::UnboundedReceiver<DbError>,
@@ -41,7 +41,8 @@ impl Session {
     /// Connects to `target` within `deadline`.
     ///
     /// # Errors
-    /// [`PgError::NotReady`] while the server starts or stops, [`PgError::Deadline`] where nobody answers,
+    ///
+    /// Returns [`PgError::NotReady`] while the server starts or stops, [`PgError::Deadline`] on a timeout, and
     /// [`PgError::Connect`] otherwise.
     pub async fn open(target: &Target, to: String, deadline: Duration) -> Result<Session, PgError> {
         Session::open_classifying(target, to, deadline, false).await
@@ -87,7 +88,7 @@ impl Session {
         let task = tokio::spawn(async move {
             while let Some(Ok(message)) = std::future::poll_fn(|cx| connection.poll_message(cx)).await {
                 if let AsyncMessage::Notice(notice) = message {
-                    // Nobody listens to the notices of a session that is being dropped.
+                    // The receiver is gone only if the session is being dropped.
                     let _ = sender.send(notice);
                 }
             }
@@ -100,18 +101,18 @@ impl Session {
         })
     }
 
-    /// Whether the connection is known to have ended.
+    /// Returns whether the connection is known to be closed.
     pub fn is_closed(&self) -> bool {
         self.client.is_closed()
     }
 
-    /// Runs statements that give no rows.
+    /// Runs statements and discards their rows.
     pub async fn execute(&self, doing: &'static str, sql: &str, deadline: Duration) -> Result<(), PgError> {
         self.bounded(doing, deadline, self.client.batch_execute(sql))
             .await
     }
 
-    /// The first column of the first row, as text; `None` without a row or for NULL.
+    /// Returns the first column of the first row as text. `None` if there is no row or the value is NULL.
     pub async fn text(
         &self,
         doing: &'static str,
@@ -126,7 +127,7 @@ impl Session {
             .and_then(|row| row.into_iter().next()?))
     }
 
-    /// All rows, as text.
+    /// Returns all rows as text.
     pub async fn rows(
         &self,
         doing: &'static str,
@@ -159,20 +160,20 @@ impl Session {
             .await
     }
 
-    /// All rows, as text, as long as it takes; the server's own error.
+    /// Returns all rows as text, without a timeout and with the driver's error type.
     pub async fn answer(&self, sql: &str) -> Result<Vec<Vec<Option<String>>>, tokio_postgres::Error> {
         let messages = self.client.simple_query(sql).await?;
         Ok(text_rows(messages))
     }
 
-    /// Everything that the server has said of its own accord so far.
+    /// Removes and returns the notices received so far.
     pub fn take_notices(&mut self) -> Vec<String> {
         std::iter::from_fn(|| self.notices.try_recv().ok())
             .map(|notice| format!("{}: {}", notice.severity(), notice.message()))
             .collect()
     }
 
-    /// The warnings that have come with the answers so far.
+    /// Removes the notices received so far, and returns those that are warnings.
     pub fn take_warnings(&mut self) -> Vec<String> {
         let mut warnings = Vec::new();
         while let Ok(notice) = self.notices.try_recv() {
@@ -212,7 +213,7 @@ impl Session {
     }
 }
 
-/// What an error says, with the detail and the hint that the server gave.
+/// Formats an error with the server's SQLSTATE, detail and hint.
 pub(crate) fn said(error: &tokio_postgres::Error) -> String {
     let Some(answer) = error.as_db_error() else {
         let cause = std::error::Error::source(error).map(|source| format!(": {source}"));
@@ -226,12 +227,13 @@ pub(crate) fn said(error: &tokio_postgres::Error) -> String {
     text
 }
 
-/// Whether the server is alive and merely full. That is no failure: the agent's kept session goes on.
+/// Returns whether the server rejected a login because it has no free connections. That is not a health problem: the
+/// agent's persistent session continues.
 pub fn is_full(error: &PgError) -> bool {
     matches!(error, PgError::Connect { why, .. } if why.contains(SqlState::TOO_MANY_CONNECTIONS.code()))
 }
 
-/// Whether the database is not there, or lets nobody in.
+/// Returns whether the database does not exist or does not allow connections.
 fn is_without_database(error: &PgError) -> bool {
     let codes = [
         SqlState::INVALID_CATALOG_NAME,
@@ -241,10 +243,7 @@ fn is_without_database(error: &PgError) -> bool {
 }
 
 impl Instance {
-    /// Runs statements on a connection of their own and gives the rows as text, for diagnostics.
-    ///
-    /// # Errors
-    /// Where no session can be had, or the server refuses a statement or takes longer than a minute.
+    /// Runs statements on a new connection and returns the rows as text, for diagnostics. Times out after one minute.
     pub async fn run_sql(&self, sql: &str) -> Result<Vec<Vec<Option<String>>>, PgError> {
         let session = self.session(&[], Duration::from_secs(2)).await?;
         session
@@ -252,15 +251,15 @@ impl Instance {
             .await
     }
 
-    /// Settings that would end, delay or change a session of the agent's by itself, turned off: somebody may have set them for
-    /// its role, its database or everybody. What a session asks for at its start goes before that.
+    /// Returns startup options that disable settings that would terminate, delay or alter the agent's sessions. They
+    /// override values set for the role, the database or the server.
     pub(crate) fn untroubled(&self) -> Vec<&'static str> {
         let mut startup = vec![
             "statement_timeout=0",
             "lock_timeout=0",
             "idle_in_transaction_session_timeout=0",
             "jit=off",
-            // A standby refuses to be asked in this mode.
+            // A standby rejects queries at the `serializable` level.
             "default_transaction_isolation=read committed",
             "default_transaction_deferrable=off",
             "local_preload_libraries=",
@@ -274,7 +273,7 @@ impl Instance {
         startup
     }
 
-    /// A fresh session of the agent's over the unix socket, with more `settings` in its startup packet.
+    /// Opens a read-write superuser session over the Unix socket, with additional `settings` in its startup packet.
     pub(crate) async fn session(&self, settings: &[&str], deadline: Duration) -> Result<Session, PgError> {
         // Without a lock timeout, each statement that timed out here would leave its backend waiting.
         let settings = [
@@ -285,13 +284,13 @@ impl Instance {
         self.session_as_others(&settings, deadline).await
     }
 
-    /// The same with one database, of whatever name.
+    /// Opens a read-write superuser session in `database`.
     pub(crate) async fn session_in(&self, database: &str, deadline: Duration) -> Result<Session, PgError> {
         self.agent_session(database, &["default_transaction_read_only=off"], deadline)
             .await
     }
 
-    /// A superuser session in `database`, with more `settings` in its startup packet.
+    /// Opens a superuser session in `database`, with additional `settings` in its startup packet.
     pub(crate) async fn agent_session(
         &self,
         database: &str,
@@ -319,13 +318,13 @@ impl Instance {
         ];
         startup.extend(self.untroubled());
         if self.major() >= 17 {
-            // One that fires at a login could refuse it.
+            // A login event trigger could reject the session.
             startup.push("event_triggers=off");
         }
         startup
     }
 
-    /// The same, which is read-only where those of clients are.
+    /// Like [`Instance::session`], but does not override `default_transaction_read_only` or set a lock timeout.
     pub(crate) async fn session_as_others(
         &self,
         settings: &[&str],
@@ -348,7 +347,7 @@ impl Instance {
         }
     }
 
-    /// The database that the agents keep their few objects in.
+    /// Returns the database that holds the agents' few objects.
     pub(crate) fn database(&self) -> String {
         let known = self
             .memory()
@@ -358,7 +357,7 @@ impl Instance {
         known.clone().unwrap_or_else(|| DATABASE.to_owned())
     }
 
-    /// The oldest that is no template: that one was renamed, or is the next best.
+    /// Chooses the oldest database that is not a template. It is either the renamed `postgres` or the best substitute.
     async fn find_database(&self, startup: &[&str], deadline: Duration) -> Result<String, PgError> {
         let doing = "find a database to use instead of \"postgres\"";
         let superuser = &self.config().superuser;
@@ -386,7 +385,7 @@ impl Instance {
         Ok(found)
     }
 
-    /// A session of some role with some database, with these settings in its startup packet.
+    /// Opens a session as `role` in `database`, with `settings` in its startup packet.
     pub(crate) async fn session_as(
         &self,
         role: &str,
@@ -396,7 +395,7 @@ impl Instance {
         deadline: Duration,
     ) -> Result<Session, PgError> {
         let config = self.config();
-        // Rollouts keep the path of their role. All other callers pin it in `settings`.
+        // Rollouts keep their role's `search_path`. All other callers set it in `settings`.
         let target = Target::socket(&config.socket_dir, config.port, role)
             .with("dbname", database)
             .with("application_name", application)

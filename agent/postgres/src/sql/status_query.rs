@@ -1,4 +1,4 @@
-//! The query of one look at the server, and its answer.
+//! The status query that each observation runs, and its result.
 
 use crate::configuration::conf_text::parse_conninfo;
 use crate::data_directory::control_file::StandbyLimits;
@@ -6,7 +6,7 @@ use agent_core::pg::{Lsn, TimelineId};
 use agent_core::view::{StandbyConnection, Upstream};
 use serde::Deserialize;
 
-/// The one query of a look. Each function is called only on the kind of server that has an answer.
+/// The status query. Each function is called only in the server role that supports it.
 pub const LOOK: &str = "
 WITH me AS MATERIALIZED (SELECT pg_is_in_recovery() AS standby)
 SELECT json_build_object(
@@ -48,7 +48,7 @@ SELECT json_build_object(
     FROM pg_stat_get_wal_senders() sender JOIN pg_stat_get_activity(NULL) activity USING (pid)) END
 )::text FROM me";
 
-/// The answer to [`LOOK`].
+/// The result of [`LOOK`].
 #[derive(Debug, Clone, Deserialize)]
 pub struct Look {
     pub standby: bool,
@@ -57,11 +57,11 @@ pub struct Look {
     pub receive: Option<Lsn>,
     pub replay_age_ms: Option<u64>,
     pub paused: Option<bool>,
-    /// The wait event of the process that replays.
+    /// The wait event of the startup process.
     pub startup_waits: Option<String>,
     pub has_target: Option<bool>,
     pub limits: Option<StandbyLimits>,
-    /// `server_version_num` of the server that runs; its programs may be newer.
+    /// The running server's `server_version_num`. Its binaries may be newer.
     pub version: u32,
     pub conninfo: Option<String>,
     pub slot: Option<String>,
@@ -69,14 +69,14 @@ pub struct Look {
     pub flush: Option<Lsn>,
     pub walfile: Option<String>,
     pub synchronous_standby_names: String,
-    /// The file of the certificate that it shows.
+    /// The effective `ssl_cert_file`, if TLS is on.
     pub certificate: Option<String>,
     pub read_only: bool,
     pub standbys: Option<Vec<SenderRow>>,
 }
 
 impl Look {
-    /// All WAL that was on its disk is replayed, and it asks for more.
+    /// Returns whether the standby has replayed all local WAL and is waiting for more.
     pub fn waits_for_wal(&self) -> bool {
         matches!(
             self.startup_waits.as_deref(),
@@ -114,7 +114,7 @@ impl From<SenderRow> for StandbyConnection {
     }
 }
 
-/// Where a `primary_conninfo` leads; `None` for an empty one.
+/// Parses the first upstream of a `primary_conninfo`. Returns `None` if it is empty.
 pub fn upstream_in(conninfo: &str) -> Option<Upstream> {
     let mut pairs = parse_conninfo(conninfo);
     let outside = pairs.contains_key("target_session_attrs");
@@ -129,7 +129,7 @@ pub fn upstream_in(conninfo: &str) -> Option<Upstream> {
     })
 }
 
-/// The first eight digits of a WAL file's name.
+/// Parses the timeline from the first eight digits of a WAL file name.
 pub fn timeline_of_walfile(name: &str) -> Option<TimelineId> {
     u32::from_str_radix(name.get(..8)?, 16).ok().map(TimelineId)
 }

@@ -1,7 +1,8 @@
-//! The WAL segments in which a timeline begins.
+//! Cleans up incomplete copies of the WAL segment in which a timeline begins.
 //!
-//! A standby that switches timelines streams that segment again from its start, into a file of the new timeline. If it is
-//! cut off early, that file hides the WAL in the old timeline's file, and recovery without an upstream waits forever.
+//! A standby that switches timelines streams that segment again from its start, into a file of the new timeline. If it
+//! is disconnected early, that file hides the WAL in the old timeline's file, and recovery without an upstream waits
+//! forever.
 
 use super::wal_files::{folder, history, parse_segment_name, segment_name};
 use crate::PgError;
@@ -15,7 +16,7 @@ use std::path::Path;
 /// The offset of `xlp_pageaddr` in a page header.
 const PAGE_ADDRESS: u64 = 8;
 
-/// Removes each such file that ends before its timeline begins. The server must be stopped.
+/// Removes each new timeline's first segment if it ends before the switch point. The server must be stopped.
 pub(crate) fn remove_incomplete(data_dir: &Path, control: &ControlData) -> Result<(), PgError> {
     let (directory, size) = (folder(data_dir), control.segment_size);
     let entries = std::fs::read_dir(&directory).map_err(PgError::file("read", &directory))?;

@@ -3,9 +3,9 @@
 //! PostgreSQL archives only the history file that it wrote itself, and a restore stops at the first missing ID. So each
 //! primary queues the lower IDs for its archiver, after its own history file, which keeps a real timeline last.
 //!
-//! The archive cannot be inspected, and many commands fail on a file that is there already, which would block archiving
+//! The archive cannot be inspected, and many commands fail on a file that already exists, which would block archiving
 //! forever. Therefore the highest completed timeline is recorded in the database, where the next primary finds it, and
-//! a rejected file is taken out of the queue and offered again later.
+//! a rejected file is removed from the queue and retried later.
 
 use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::sql::session::Session;
@@ -81,11 +81,12 @@ impl Offer {
 }
 
 impl Instance {
-    /// On the primary of timeline `current`: returns once the external archive has a history file for every lower ID.
-    /// `first` is the timeline from which on pgctl has chosen the IDs.
+    /// On the primary of timeline `current`, waits until the external archive has a history file for every lower ID.
+    /// `first` is the first timeline whose ID pgctl chose.
     ///
     /// # Errors
-    /// The server stops or does not answer, or `pg_wal` cannot be written. The call can be repeated.
+    ///
+    /// Fails if the server stops or does not respond, or if `pg_wal` cannot be written. The call can be repeated.
     pub async fn archive_history_files(&self, first: TimelineId, current: TimelineId) -> Result<(), PgError> {
         if self.config().wal_commands.is_some() {
             return Ok(());

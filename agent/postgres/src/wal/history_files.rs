@@ -34,7 +34,7 @@ fn is_unreachable(data_dir: &Path, timeline: TimelineId) -> bool {
     timeline > own && history.end_of(own) < Some(reached) && !data_dir.join("backup_label").exists()
 }
 
-/// The timeline that a starting server takes for the latest: the last one before a history file is missing.
+/// Returns the timeline that a starting server considers the latest: the last one before a missing history file.
 fn latest_by_search(data_dir: &Path, own: TimelineId) -> Option<TimelineId> {
     let later = (own.0.saturating_add(1)..u32::MAX).map(TimelineId);
     later

@@ -43,7 +43,8 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// `always`: `archive_mode` is `always`, so every node archives every segment when its server runs.
+    /// Returns whether the agent may archive the segment that ends at `end`. `always` means that `archive_mode` is
+    /// `always`, so every running server archives every segment itself.
     fn includes(&self, timeline: TimelineId, end: Lsn, always: bool) -> bool {
         let frees_space = Some(end) <= self.removable_before;
         // pg_rewind copies the primary's status files. A duplicate could block that primary's archiver forever.

@@ -6,8 +6,9 @@ use crate::{Instance, PgError, data_directory::control_file, data_directory::dur
 use agent_core::pg::{ControlFile, Lsn};
 use std::collections::BTreeMap;
 
-/// `restart_lsn` in a replication slot's state file, at the same offset in PostgreSQL 13 to 18. It is zero if the slot
-/// retains no WAL. The next field marks an invalidated slot, which retains none.
+/// Reads `restart_lsn` from a replication slot's state file, where it has the same offset in PostgreSQL 13 to 18.
+/// Returns zero if the slot retains no WAL, including if the next field marks it as invalidated. Returns `None` if the
+/// file is invalid.
 fn restart_lsn(state: &[u8]) -> Option<Lsn> {
     let checksum = u32::from_ne_bytes(state.get(4..8)?.try_into().ok()?);
     let lsn = u64::from_ne_bytes(state.get(96..104)?.try_into().ok()?);
@@ -47,12 +48,11 @@ impl Instance {
         .await
     }
 
-    /// The position before which neither recovery, `wal_keep_size`, a replication slot nor the WAL summarizer needs
-    /// WAL; `None` if that is unknown. `members` has the other members' control files by slot name, because a stopped
-    /// server's slots do not advance. The slots in `ignored` retain nothing.
+    /// Returns the position before which neither recovery, `wal_keep_size`, a replication slot nor the WAL summarizer
+    /// needs WAL, or `None` if that is unknown.
     ///
-    /// # Errors
-    /// The data directory is inaccessible.
+    /// `members` has the other members' control files by slot name, because a stopped server's slots do not advance.
+    /// The slots in `ignored` retain nothing.
     pub async fn wal_horizon(
         &self,
         members: BTreeMap<String, ControlFile>,

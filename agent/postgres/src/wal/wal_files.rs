@@ -1,4 +1,4 @@
-//! What can be learned from the files in `pg_wal`: names, timelines, where a record ends.
+//! Parses the files in `pg_wal`: segment names, timeline histories and record boundaries.
 
 use crate::PgError;
 use crate::data_directory::control_file::ControlData;
@@ -6,7 +6,7 @@ use agent_core::pg::{Lsn, Position, TimelineHistory, TimelineId};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// The header that opens each page of WAL, and the longer one that opens each segment, bytes.
+/// The size in bytes of a WAL page header and, in the next constant, of the long header that starts a segment.
 const PAGE_HEADER: u64 = 24;
 const SEGMENT_HEADER: u64 = 40;
 /// Records begin at multiples of this many bytes.
@@ -16,7 +16,7 @@ pub fn folder(data_dir: &Path) -> PathBuf {
     data_dir.join("pg_wal")
 }
 
-/// The name of the segment file that holds the byte at `lsn`.
+/// Returns the name of the segment file that contains the byte at `lsn`.
 pub fn segment_name(timeline: TimelineId, lsn: Lsn, segment_size: u64) -> String {
     let number = lsn.0 / segment_size;
     let per_log = 0x1_0000_0000 / segment_size;
@@ -28,7 +28,7 @@ pub fn segment_name(timeline: TimelineId, lsn: Lsn, segment_size: u64) -> String
     )
 }
 
-/// The timeline and the first byte of the segment with that file name; `None` for any other file.
+/// Parses a segment's file name into its timeline and start LSN. Returns `None` for any other file.
 pub fn parse_segment_name(name: &str, segment_size: u64) -> Option<(TimelineId, Lsn)> {
     if name.len() != 24 || !name.bytes().all(|b| b.is_ascii_hexdigit()) {
         return None;
@@ -48,7 +48,7 @@ pub fn history_path(data_dir: &Path, timeline: TimelineId) -> PathBuf {
     folder(data_dir).join(format!("{:08X}.history", timeline.0))
 }
 
-/// The history of `timeline` as this data directory has it; the first timeline has no file and no ancestors.
+/// Reads the history of `timeline` from this data directory. The first timeline has no file and no ancestors.
 pub fn history(data_dir: &Path, timeline: TimelineId) -> Result<TimelineHistory, PgError> {
     if timeline.0 <= 1 {
         return Ok(TimelineHistory {
@@ -64,7 +64,7 @@ pub fn history(data_dir: &Path, timeline: TimelineId) -> Result<TimelineHistory,
     })
 }
 
-/// The highest timeline of which there is a segment file for the last byte before `end`.
+/// Returns the highest timeline that has a segment file for the last byte before `end`.
 pub fn newest_timeline_at(data_dir: &Path, end: Lsn, segment_size: u64) -> Option<TimelineId> {
     let last = Lsn(end.0.checked_sub(1)?);
     let start = Lsn(last.0 - last.0 % segment_size);
@@ -76,16 +76,16 @@ pub fn newest_timeline_at(data_dir: &Path, end: Lsn, segment_size: u64) -> Optio
         .max()
 }
 
-/// The timeline that the last byte before `end` belongs to, in the history that leads to `history.timeline`.
+/// Returns the timeline in `history` that contains the last byte before `end`.
 ///
-/// A standby that follows a timeline may not have reached the point yet where it begins. Its WAL then still ends on
-/// an ancestor, and to say otherwise would let a shorter tail win over a longer one when a new primary is chosen.
+/// A standby that follows a timeline may not have reached its start yet. Its WAL then still ends on an ancestor.
+/// Reporting the newer timeline would let a standby with less WAL win the choice of a new primary.
 pub fn owner_of(history: &TimelineHistory, end: Lsn) -> TimelineId {
     let ancestor = history.switches.iter().find(|switch| end <= switch.end);
     ancestor.map_or(history.timeline, |switch| switch.timeline)
 }
 
-/// Where the record of the last checkpoint ends: after a clean shutdown, the end of all WAL.
+/// Returns the end of the last checkpoint record. After a clean shutdown, that is the end of all WAL.
 pub fn end_of_checkpoint(data_dir: &Path, control: &ControlData) -> Result<Position, PgError> {
     let timeline = control.file.timeline;
     let start = control.file.checkpoint;
@@ -143,7 +143,7 @@ pub fn is_partial_record(
             || ends_at == end_by_length(first_byte(last_page), last_page + REMAINING_LENGTH))
 }
 
-/// The position after a record of `length` bytes that begins at `start`, page headers on the way counted.
+/// Returns the end of a record of `length` bytes that starts at `start`, including the page headers that it spans.
 fn record_end(start: Lsn, length: u64, segment_size: u64, page_size: u64) -> Lsn {
     let mut at = start.0;
     let mut left = length.next_multiple_of(ALIGNMENT);
@@ -257,7 +257,7 @@ mod tests {
         assert_eq!(
             owner_of(&history, Lsn(100)),
             TimelineId(1),
-            "nothing of the next one is there yet"
+            "the next timeline has no WAL yet"
         );
         assert_eq!(owner_of(&history, Lsn(101)), TimelineId(2));
         assert_eq!(owner_of(&history, Lsn(201)), TimelineId(5));
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn what_was_written_after_a_restore_to_before_a_failover_is_on_the_new_timeline() {
-        // Its target lay before timeline 2, which it was told to follow.
+        // The restore followed timeline 2, but its target was before the start of that timeline.
         let written = "1\t0/200\tno recovery target specified\n2\t0/100\tbefore 2026-11-21 14:02:59+00\n";
         let history = TimelineHistory::parse(TimelineId(3), written).expect("a history");
         for (end, timeline) in [(0x100, 1), (0x101, 3), (0x200, 3), (0x201, 3)] {
@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn a_name_of_a_segment_that_no_log_has_is_no_segments_name() {
-        // The second half counts the segments of 4 GiB: with 16 MiB there are 256.
+        // The last eight digits count the segments within 4 GiB, of which there are 256 with 16 MiB each.
         assert_eq!(parse_segment_name("00000001FFFFFFFFFFFFFFFF", MIB_16), None);
         assert_eq!(parse_segment_name("000000010000000000000100", MIB_16), None);
         assert_eq!(

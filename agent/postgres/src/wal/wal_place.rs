@@ -1,16 +1,18 @@
-//! Where `pg_wal` lies. People put it on a disk of its own, by a link in the data directory, and every new data directory has to
-//! get it there again: after a copy, a restore, and `initdb`.
+//! Keeps `pg_wal` on a separate volume.
+//!
+//! Operators move it there with a symbolic link in the data directory. Every new data directory needs such a link
+//! again, after a copy, a restore or `initdb`.
 
 use crate::data_directory::aside::{free_name, utc_stamp};
 use crate::{Instance, PgError, data_directory::durable_file};
 use std::path::{Path, PathBuf};
 
-/// The file in the agent's directory that remembers the folder.
+/// The file in the agent's state directory that records the WAL location.
 const NOTE: &str = "wal-place";
-/// How the folders there are called, each after the time at which it was made.
+/// The name prefix of the WAL directories that the agent creates. The creation time follows it.
 const NAMED: &str = "pg_wal-";
 
-/// Where data directories that agents with this directory look after have their WAL, if it is elsewhere.
+/// Returns the external WAL location that is recorded in `state_dir`, if any.
 #[must_use]
 pub fn noted_wal_place(state_dir: &Path) -> Option<PathBuf> {
     std::fs::read_to_string(state_dir.join(NOTE))
@@ -18,7 +20,7 @@ pub fn noted_wal_place(state_dir: &Path) -> Option<PathBuf> {
         .map(PathBuf::from)
 }
 
-/// The folder elsewhere that was made for this data directory's WAL. Whoever removes the one removes the other.
+/// Returns the external WAL directory that the agent created for this data directory. The two must be removed together.
 #[must_use]
 pub fn wal_elsewhere(data_dir: &Path) -> Option<PathBuf> {
     let place = std::fs::read_link(data_dir.join("pg_wal")).ok()?;
@@ -27,7 +29,7 @@ pub fn wal_elsewhere(data_dir: &Path) -> Option<PathBuf> {
 }
 
 impl Instance {
-    /// Remembers where the WAL of the present data directory lies, if that is elsewhere.
+    /// Records the parent of the current data directory's `pg_wal`, if that is external.
     pub(crate) fn note_wal_place(&self) -> Result<(), PgError> {
         let wal = self.config().data_dir.join("pg_wal");
         let note = self.config().state_dir.join(NOTE);
@@ -41,8 +43,8 @@ impl Instance {
         }
     }
 
-    /// Moves the WAL of a new data directory, which no server has used, to its place. Each has a folder of its own there: one that was
-    /// set aside keeps its WAL.
+    /// Moves the WAL of a new, unused data directory to the WAL location. Each data directory gets its own subdirectory
+    /// there, so one that was set aside keeps its WAL.
     pub(crate) fn place_wal(&self, new: &Path) -> Result<(), PgError> {
         let known = || noted_wal_place(&self.config().state_dir);
         let Some(folder) = self.config().wal_dir.clone().or_else(known) else {
@@ -76,7 +78,7 @@ impl Instance {
         Ok(())
     }
 
-    /// Copies a folder of the server's, to another disk as a rule, and waits until it is safe there.
+    /// Copies a directory recursively and fsyncs the copy, which is usually on another volume.
     fn move_folder(from: &Path, to: &Path) -> Result<(), PgError> {
         durable_file::ensure_dir(to, 0o700)?;
         let entries = std::fs::read_dir(from).map_err(PgError::file("read", from))?;

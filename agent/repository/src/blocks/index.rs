@@ -9,11 +9,11 @@ use futures::{Stream, StreamExt, stream};
 use std::ops::Range;
 use twox_hash::XxHash3_128;
 
-/// Indexes that are requested concurrently.
+/// The number of indexes that are fetched concurrently.
 const CONCURRENCY: usize = 32;
 /// The offset of a run whose blocks are zeros and are not stored.
 const ZEROS: u32 = u32::MAX;
-/// The bit in `pd_flags`. Without `wal_log_hints`, it is set without a new LSN.
+/// The `PD_ALL_VISIBLE` bit in `pd_flags`. Without `wal_log_hints`, PostgreSQL sets it without a new LSN.
 const ALL_VISIBLE: u8 = 0x04;
 
 /// Identifies the content of a block.
@@ -33,7 +33,8 @@ impl Digest {
         let version = header.map_or(0, |page| {
             let half = |at: usize| u32::from_le_bytes([page[at], page[at + 1], page[at + 2], page[at + 3]]);
             match u64::from(half(0)) << 32 | u64::from(half(4)) {
-                // Records are aligned, so this is a placeholder, as in a GiST index that is being built.
+                // WAL records are aligned, so an unaligned LSN is a placeholder, as in a GiST index that is being
+                // built.
                 lsn if lsn == 0 || lsn % 8 != 0 => 0,
                 lsn => lsn | u64::from(page[10] & ALL_VISIBLE != 0),
             }
@@ -148,7 +149,7 @@ pub(super) fn encode(runs: &[Run]) -> Vec<u8> {
     index
 }
 
-/// `None` unless every run lies within its file and within a part of `part_bytes`.
+/// Decodes an index. Returns `None` unless every run fits within its file and within a part of `part_bytes`.
 pub(super) fn decode(mut index: &[u8], part_bytes: u64) -> Option<Vec<Run>> {
     let input = &mut index;
     let mut runs = Vec::new();

@@ -1,6 +1,6 @@
-//! The digests of the blocks that a new backup need not store again.
+//! Maps each block that a new backup need not store again to its digest.
 //!
-//! They take 0.3% of the database's size, so they are kept in an unlinked file.
+//! The digests take 0.3% of the database's size, so they are kept in an unlinked temporary file.
 
 use super::BLOCK;
 use super::file_list::{self, ItemKind};
@@ -57,7 +57,7 @@ impl BlockMap {
             map.table.set_len(map.end).map_err(failed)?;
         }
         for backup in chain {
-            // A page that was modified during its backup can be torn there.
+            // A page that was modified during a backup can be torn in that backup.
             let stable_below = if trusts_lsns(backup) { backup.start.0 } else { 0 };
             let all = (0..backup.parts.len()).collect();
             let mut indexes = index::read_all(repository, line, &backup.id, &backup.parts, all);
@@ -80,7 +80,7 @@ impl BlockMap {
         Ok(map)
     }
 
-    /// The number of blocks in each file of `backup`.
+    /// Returns the number of blocks in each file of `backup`.
     async fn lengths(repository: &Repository, backup: &Catalogue) -> Result<HashMap<Box<str>, u64>, Error> {
         let items = file_list::read(repository, backup).await?.into_iter();
         let files = items.filter_map(|item| match item.kind {

@@ -24,5 +24,5 @@ pub(crate) use splitter::{Cut, Mode, Splitter};
 
 /// Size of a block. Only the last block of a file can be shorter.
 pub(crate) const BLOCK: u64 = 8192;
-/// It is stored as an object of its own, so it has no blocks.
+/// The file name of the backup manifest. It is stored as a separate object, so it has no blocks.
 pub(crate) const MANIFEST: &str = "backup_manifest";

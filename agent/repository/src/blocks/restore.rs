@@ -24,9 +24,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use tokio::sync::Semaphore;
 
-/// Blocks that are decompressed, checked and written together, while they are in the processor's cache.
+/// The number of blocks that are decompressed, checked and written together, while they are in the CPU cache.
 const WINDOW: usize = 64;
-/// Concurrent parts: as many as fit into `FETCH_BYTES` at the backup's compression ratio.
+/// Bounds on the number of parts fetched concurrently. Within them, a restore fetches as many as fit into `FETCH_BYTES`
+/// at the backup's compression ratio.
 const STREAMS: Range<u64> = 4..12;
 const FETCH_BYTES: u64 = 96 << 20;
 const MAX_THREADS: usize = 8;
@@ -35,7 +36,7 @@ const MAX_THREADS: usize = 8;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seed {
     pub data_dir: PathBuf,
-    /// Was appended to its `PG_...` directory in each tablespace.
+    /// The suffix that was appended to the old `PG_...` directory in each tablespace.
     pub suffix: String,
 }
 
@@ -52,7 +53,7 @@ impl Seed {
     }
 }
 
-/// Restores everything but the final name of the control file. The tablespace links exist already.
+/// Restores all files, but leaves the control file under its temporary name. The tablespace links must already exist.
 pub(crate) async fn restore(
     repository: &Repository,
     chain: &[Catalogue],
@@ -163,7 +164,7 @@ async fn restore_part(
 struct Target {
     bytes: u64,
     mode: u32,
-    /// Position of its first block in [`Claims`].
+    /// Position of the file's first block in [`Claims`].
     first_bit: u64,
 }
 
@@ -205,7 +206,7 @@ impl Claims {
         self.0[(bit / 64) as usize] & 1 << (bit % 64) != 0
     }
 
-    /// The blocks of `runs` that the restored files have, and that no newer record has claimed.
+    /// Claims and returns the blocks of `runs` that are within the restored files and that no newer record has claimed.
     fn take(&mut self, files: &Files, runs: &[Run]) -> Vec<Run> {
         let mut taken = Vec::new();
         for run in runs {
@@ -232,10 +233,10 @@ impl Claims {
     }
 }
 
-/// The destination, as the worker threads see it.
+/// The restore destination, shared by the worker threads.
 struct Disk {
     into: PathBuf,
-    /// The destination has files already.
+    /// The destination already has files, whose matching blocks are kept.
     compares: bool,
     seed: Option<Seed>,
     files: Files,
@@ -271,7 +272,8 @@ impl Disk {
         done.map_err(Error::file("restore into", &self.into))
     }
 
-    /// The control file gets its name last, because the server could start with it.
+    /// Returns the destination path of a file. The control file gets a temporary name, so that the server cannot start
+    /// on an incomplete restore.
     fn path_of(&self, path: &str) -> PathBuf {
         self.into.join(if path == CONTROL_FILE {
             NEXT_CONTROL_FILE
@@ -363,7 +365,7 @@ impl Disk {
         Ok(missing)
     }
 
-    /// The inner error describes damage in the part.
+    /// Writes `runs` from the part to their files. The inner error describes damage in the part.
     fn write(&self, runs: &[Run], reader: &mut PartReader) -> io::Result<Result<(), String>> {
         for runs in runs.chunk_by(|a, b| a.path == b.path) {
             let path = &runs[0].path;
@@ -395,7 +397,7 @@ impl Disk {
     }
 }
 
-/// The blocks of `run` that `file` does not have, and what it has in their range.
+/// Returns the blocks of `run` that differ in `file`, and the file's content in the run's range.
 fn differences<'a>(run: &Run, file: &File, buffer: &'a mut [u8]) -> (Vec<Run>, &'a [u8]) {
     let length = file.read_at(&mut buffer[..run.bytes() as usize], run.in_file().start);
     let content = &buffer[..length.unwrap_or(0)];

@@ -11,7 +11,7 @@ use crate::repository::Repository;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeSet;
 
-/// Retention deletes an unfinished backup after twice as long.
+/// The maximum age of a resumable backup. Retention deletes an unfinished backup after twice as long.
 const RESUMABLE_MS: i64 = 86_400_000;
 const CONCURRENCY: usize = 32;
 
@@ -19,16 +19,13 @@ const CONCURRENCY: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Interrupted {
     pub id: String,
-    /// Numbers whose part or index is not in every repository have an empty entry.
+    /// Indexed by part number. An entry is empty if the part or its index is missing from any repository.
     pub(crate) parts: Vec<Part>,
-    /// In the first repository.
+    /// The stored size in the first repository.
     pub stored_bytes: u64,
 }
 
-/// A backup that was interrupted within a day, after the newest finished one.
-///
-/// # Errors
-/// A store does not answer.
+/// Finds a resumable backup that was interrupted within the last day and after the newest finished backup began.
 pub async fn interrupted(
     repositories: &[Repository],
     line: &Line,
@@ -69,7 +66,7 @@ async fn resumable(
         let is_recent = listed.iter().any(|object| object.modified_ms >= since_ms);
         stored_bytes.get_or_insert_with(|| listed.iter().map(|object| object.bytes).sum());
         let keys: BTreeSet<String> = listed.into_iter().map(|object| object.key).collect();
-        // These can be written only once.
+        // These objects can be written only once, so a backup that has any of them cannot be resumed.
         let is_closed = [line.manifest(id), line.files(id), line.backup(id)]
             .iter()
             .any(|key| keys.contains(key));

@@ -11,16 +11,15 @@ use std::collections::VecDeque;
 /// The maximum size of a part before compression.
 const PART: usize = 16 << 20;
 
-/// What the parts contain.
+/// The content of the parts.
 #[derive(Debug)]
 pub(crate) enum Mode {
     /// The archive of a full backup.
     Archive,
-    /// Only the blocks that differ from these.
+    /// Only the blocks that differ from those in the map.
     Changes(BlockMap),
 }
 
-/// A finished part.
 pub(crate) struct Cut {
     pub content: Vec<u8>,
     pub index: Vec<u8>,
@@ -66,7 +65,6 @@ impl Splitter {
         matches!(self.mode, Mode::Changes(_))
     }
 
-    /// Finishes the current part.
     pub(crate) fn cut(&mut self) {
         if self.buffer.is_empty() && self.runs.is_empty() {
             return;

@@ -20,12 +20,12 @@ use std::path::{Path, PathBuf};
 const PAGE: usize = 8192;
 const SYSTEM: SystemId = SystemId(77);
 const TABLE: &str = "base/1/100";
-/// Every backup starts here.
+/// The start LSN of every backup.
 const START: u64 = 0x40_0028;
 
 type Data = BTreeMap<String, Vec<u8>>;
 
-/// An incompressible page.
+/// Returns an incompressible page.
 fn page(seed: u64, lsn: u64) -> Vec<u8> {
     let mut page = vec![0; PAGE];
     blake3::Hasher::new()

@@ -1,4 +1,4 @@
-//! Making a backup in two repositories, and taking one up whose maker died between them.
+//! Crash tests for writing a backup to two repositories, and for finishing a backup whose metadata reached only one.
 
 use super::*;
 use crate::expiry::expire;
@@ -7,7 +7,7 @@ use crate::take_up::take_up;
 
 const DAY: i64 = 86_400_000;
 
-/// Later than anything that the store's clock says.
+/// Returns a time `days` after the current time of the store's clock.
 #[expect(clippy::disallowed_methods, reason = "the store in memory goes by it")]
 fn later(days: i64) -> i64 {
     let now = std::time::SystemTime::now()
@@ -16,7 +16,7 @@ fn later(days: i64) -> i64 {
     i64::try_from(now.as_millis()).expect("fits") + days * DAY
 }
 
-/// Only the newest backup is kept, and nothing of what was broken off.
+/// Runs retention so that only the newest backup remains, without leftovers of interrupted ones.
 async fn clear(repositories: &[Repository]) {
     let policy = Policy {
         last: Some(1),
@@ -24,7 +24,7 @@ async fn clear(repositories: &[Repository]) {
         ..Policy::default()
     };
     for repository in repositories {
-        // The first run judges WAL with what it has deleted just now out of the way; the second finds nothing to do.
+        // The first run evaluates WAL without the backups that it has just deleted. The second has nothing to do.
         for days in [3, 6] {
             expire(repository, &line(), &policy, later(days), &[], false)
                 .await
@@ -33,7 +33,7 @@ async fn clear(repositories: &[Repository]) {
     }
 }
 
-/// Dies at each `stride`th call of a backup of `content`.
+/// Crashes a backup of `content` at every `stride`th store call. Returns the number of crashes.
 async fn dies_in_a_backup(content: &[u8], stride: usize) -> u64 {
     let base = World::new().await;
     let clean = base.fork();
@@ -66,7 +66,7 @@ async fn dies_in_a_backup(content: &[u8], stride: usize) -> u64 {
             let now = is_whole(what, repository, content).await;
             assert_eq!(now, if anywhere { one.clone() } else { Vec::new() }, "{what}");
         }
-        // Nothing that it left is in the way of the next one, nor stays.
+        // Leftovers must not block the next backup, and retention must remove them.
         back_up(&repositories, "b2", 2_000, content)
             .await
             .expect("is made");
@@ -82,13 +82,13 @@ async fn dies_in_a_backup(content: &[u8], stride: usize) -> u64 {
 #[tokio::test]
 async fn a_backup_is_whole_or_not_there_and_the_next_one_is_made() {
     let deaths = dies_in_a_backup(b"a database", 1).await;
-    assert!(deaths > 40, "{deaths} places to die at");
+    assert!(deaths > 40, "only {deaths} crash points");
 }
 
 #[tokio::test]
 async fn a_backup_of_several_parts_is_whole_or_not_there() {
     let deaths = dies_in_a_backup(&vec![7; 17 << 20], 7).await;
-    assert!(deaths > 5, "{deaths} places to die at");
+    assert!(deaths > 5, "only {deaths} crash points");
 }
 
 #[tokio::test]
@@ -118,5 +118,5 @@ async fn taking_up_a_backup_may_be_broken_off_anywhere() {
         }
     };
     let deaths = base.die_everywhere(1, life, after).await;
-    assert!(deaths > 15, "{deaths} places to die at");
+    assert!(deaths > 15, "only {deaths} crash points");
 }

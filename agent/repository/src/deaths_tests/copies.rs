@@ -1,4 +1,4 @@
-//! Filling an emptied repository from another one.
+//! Crash tests for copying into an emptied repository.
 
 use super::dumps::{dump, listed};
 use super::*;
@@ -8,7 +8,7 @@ use crate::verify::{Finding, Wrong};
 
 const CONTENT: &[u8] = b"a database";
 
-/// Everything is in the first repository, and nothing in the second.
+/// Returns a fixture whose first repository has backups, a dump and a pin, and whose second is empty.
 async fn emptied() -> World {
     let world = World::new().await;
     let near = world.open().await.remove(0);
@@ -31,7 +31,7 @@ async fn emptied() -> World {
     }
 }
 
-/// What is there can be restored, and nothing goes that is pinned.
+/// Asserts that the listed backups restore and have kept their pins. Returns their IDs.
 async fn looks(what: &str, repository: &Repository) -> Vec<String> {
     let ids = is_whole(what, repository, CONTENT).await;
     if ids.contains(&"b1".to_owned()) {
@@ -58,10 +58,10 @@ async fn an_emptied_repository_is_filled_however_often_that_is_broken_off() {
         let half = verify(far, &line(), None, None, |_, _| {})
             .await
             .expect("is read");
-        // WAL comes in any order; what a backup needs is there before the backup is.
+        // WAL is copied in any order, but a backup's required WAL must arrive before the backup.
         let in_vain = |finding: &&Finding| finding.wrong != Wrong::Missing || finding.why.contains("backup");
         assert_eq!(half.findings.iter().find(in_vain), None, "{what}");
-        let copied = copy(near, far, &line(), |_, _| {}).await.expect("goes on");
+        let copied = copy(near, far, &line(), |_, _| {}).await.expect("resumes");
         assert_eq!(copied.left_out, [], "{what}");
         assert_eq!(looks(what, far).await, ["b1", "b2"], "{what}");
         assert_eq!(listed(what, far).await, ["by-hand"], "{what}");
@@ -76,12 +76,12 @@ async fn an_emptied_repository_is_filled_however_often_that_is_broken_off() {
                 .any(|part| key.contains(part));
             assert!(
                 !is_secret || object.is_ok_and(|header| header.cipher.is_some()),
-                "{what}: {key} is readable by all"
+                "{what}: {key} is not encrypted"
             );
         }
     };
     let deaths = base.die_everywhere(3, life, after).await;
-    assert!(deaths > 15, "{deaths} places to die at");
+    assert!(deaths > 15, "only {deaths} crash points");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Logical dumps: made, and forgotten.
+//! Crash tests for writing and deleting logical dumps.
 
 use super::*;
 use crate::dump::{Dump, DumpWriter, dumps, forget_dumps, read_dump};
@@ -17,7 +17,7 @@ pub(super) async fn dump(repositories: &[Repository], id: &str, ended_ms: i64) -
     writer.finish(ended_ms).await.map(drop)
 }
 
-/// Each that is listed comes out as it went in.
+/// Asserts that each listed dump has its original content, and returns the IDs.
 pub(super) async fn listed(what: &str, repository: &Repository) -> Vec<String> {
     let mut ids = Vec::new();
     for entry in dumps(repository, &line()).await.expect("lists") {
@@ -69,7 +69,7 @@ async fn a_dump_is_whole_or_not_there_and_what_was_broken_off_is_forgotten() {
         assert_eq!(world.shape().await, expected, "{what}");
     };
     let deaths = base.die_everywhere(1, life, after).await;
-    assert!(deaths > 18, "{deaths} places to die at");
+    assert!(deaths > 18, "only {deaths} crash points");
 }
 
 #[tokio::test]
@@ -94,7 +94,7 @@ async fn forgetting_dumps_may_be_broken_off_anywhere() {
                 "{what}: {left:?}"
             );
         }
-        forget(&repositories, 1).await.expect("goes on");
+        forget(&repositories, 1).await.expect("resumes");
         assert_eq!(world.shape().await, expected, "{what}");
     };
     let deaths = base
@@ -104,5 +104,5 @@ async fn forgetting_dumps_may_be_broken_off_anywhere() {
             after,
         )
         .await;
-    assert!(deaths > 30, "{deaths} places to die at");
+    assert!(deaths > 30, "only {deaths} crash points");
 }

@@ -1,4 +1,4 @@
-//! Small things that lie beside: data keys wrapped anew, pins, owners, what was given up; and mending.
+//! Crash tests for rewrapping data keys, repairing objects, and writing pins, owners and records of discarded WAL.
 
 use super::*;
 use crate::cipher::Secret;
@@ -48,18 +48,18 @@ async fn while_the_key_is_changed_each_data_key_is_opened_by_one_of_the_two() {
             let far = one.open().await.remove(1);
             opens.push(catalogue(&far, &line()).await.is_ok());
         }
-        assert_ne!(opens[0], opens[1], "{what}: by the one or by the other");
+        assert_ne!(opens[0], opens[1], "{what}: exactly one key must work");
         let renewed = renewed(world);
         let store = Store::over(
             "far",
             Arc::clone(&renewed.stores[1]) as Arc<dyn object_store::ObjectStore>,
         );
-        rekey_in(&store, &new, &old, |_| {}).await.expect("goes on");
+        rekey_in(&store, &new, &old, |_| {}).await.expect("resumes");
         let far = renewed.open().await.remove(1);
         assert_eq!(is_whole(what, &far, CONTENT).await, ["b1"], "{what}");
     };
     let deaths = base.die_everywhere(1, life, after).await;
-    assert!(deaths > 8, "{deaths} places to die at");
+    assert!(deaths > 8, "only {deaths} crash points");
 }
 
 #[tokio::test]
@@ -67,9 +67,9 @@ async fn mending_never_takes_away_what_it_does_not_replace() {
     let base = with_a_backup().await;
     let damaged = [
         line().segment_key(&segment(5, 1).name.to_string()),
-        // The last one: that it is gone would look like the end of the archive.
+        // The last segment: its loss would look like the end of the archive.
         line().segment_key(&segment(6, 1).name.to_string()),
-        // That an entry is gone nobody could tell.
+        // The loss of backup metadata would be undetectable.
         line().backup("b1"),
         line().part("b1", 0),
     ];
@@ -86,7 +86,7 @@ async fn mending_never_takes_away_what_it_does_not_replace() {
             put.await.expect("is damaged");
         }
         let mending = async |repositories: &[Repository]| {
-            // The entry first: without it nobody knows what the parts were.
+            // The first pass repairs the metadata, which the second needs to check the parts.
             for _ in 0..2 {
                 let verified = verify(&repositories[place], &line(), None, None, |_, _| {}).await?;
                 let mut findings = verified.findings;
@@ -100,7 +100,7 @@ async fn mending_never_takes_away_what_it_does_not_replace() {
                 assert!(there.contains(key), "{what}: {key} is gone");
             }
             let repositories = world.open().await;
-            mending(&repositories).await.expect("goes on");
+            mending(&repositories).await.expect("resumes");
             assert_eq!(
                 is_whole(what, &repositories[place], CONTENT).await,
                 ["b1"],
@@ -108,18 +108,18 @@ async fn mending_never_takes_away_what_it_does_not_replace() {
             );
         };
         let deaths = base.die_everywhere(1, dies_mending(&mending), after).await;
-        assert!(deaths > 30, "{deaths} places to die at");
+        assert!(deaths > 30, "only {deaths} crash points");
     }
 }
 
-/// What reading cannot tell because it died is no finding but an error of whoever mends; so a dead one does not count as done.
+/// Wraps a repair so that it fails after a simulated crash, even if verification reported the failed reads as findings.
 fn dies_mending<F>(mending: &F) -> impl AsyncFn(&[Repository]) -> Result<(), Error>
 where
     F: AsyncFn(&[Repository]) -> Result<(), Error>,
 {
     async move |repositories: &[Repository]| {
         mending(repositories).await?;
-        // A dead one has found everything unreadable; asking once more tells it from one that lives.
+        // After a crash every object appears unreadable. One more store call turns that into an error.
         repositories[0].list("").await.map(drop)
     }
 }
@@ -154,7 +154,7 @@ async fn a_pin_that_was_granted_is_there_and_what_is_left_of_others_can_be_taken
         }
     };
     let deaths = base.die_everywhere(1, life, after).await;
-    assert!(deaths > 12, "{deaths} places to die at");
+    assert!(deaths > 12, "only {deaths} crash points");
 }
 
 #[tokio::test]
@@ -187,7 +187,7 @@ async fn a_line_has_one_owner_whoever_dies_claiming_it() {
         claim(&near, &line(), &of(other)).await.expect("it is theirs now");
     };
     let deaths = base.die_everywhere(1, life, after).await;
-    assert!(deaths > 8, "{deaths} places to die at");
+    assert!(deaths > 8, "only {deaths} crash points");
 }
 
 #[tokio::test]
@@ -216,7 +216,7 @@ async fn what_was_given_up_is_noted_once_however_often_it_is_tried() {
         }
     };
     let deaths = base.die_everywhere(1, life, after).await;
-    assert!(deaths >= 6, "{deaths} places to die at");
+    assert!(deaths >= 6, "only {deaths} crash points");
 }
 
 #[tokio::test]
@@ -232,7 +232,7 @@ async fn a_data_key_that_is_deleted_under_its_writer_comes_back_and_an_emptied_r
         let reader = world.open().await.remove(1);
         reader.get_wal(&line(), segment(7, 1).name).await.is_ok()
     };
-    assert!(!reads().await, "nobody can read it without its key");
+    assert!(!reads().await, "the segment must be unreadable without its key");
     assert!(writer.keep_data_key(&line()).await.expect("is looked at"));
     assert!(reads().await, "nothing is lost");
     assert!(

@@ -1,7 +1,9 @@
-//! Whoever writes dies at each call that it makes of a store, before the call has its effect or after; then another life
-//! goes on where it was. What was answered holds, what is in a catalogue is whole, and nothing is in the way for ever.
+//! Crash tests. Each operation is aborted at every one of its store calls, both before and after the call takes effect,
+//! and is then run again. Acknowledged writes must survive, every listed backup must be intact, and no leftover may
+//! block later operations.
 //!
-//! Expiry dies in `expiry::faults_tests`. A process that is really killed, in the middle of a call too: `tests/kills`.
+//! `expiry::faults_tests` does the same for retention. `tests/kills` kills real processes, including in the middle of a
+//! call.
 
 mod backups;
 mod copies;
@@ -32,7 +34,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tempfile::TempDir;
 
 const SYSTEM: SystemId = SystemId(77);
-/// Names the file that the recovery of a restored server begins with.
+/// The file that makes a restored server start in recovery.
 const RECOVERY: &str = "recovery.signal";
 
 fn line() -> Line {
@@ -86,7 +88,8 @@ impl World {
         opened
     }
 
-    /// Has `life` die at each `stride`th of its calls of any store; `after` looks at what it left. Gives how many died.
+    /// Runs `life` repeatedly, crashing it at every `stride`th store call. `after` checks the resulting state. Returns
+    /// the number of crashes.
     async fn die_everywhere(
         &self,
         stride: usize,
@@ -120,7 +123,7 @@ impl World {
         deaths
     }
 
-    /// The keys of each repository, without what is random in them.
+    /// Returns the keys of each repository, without their random components.
     async fn shape(&self) -> Vec<Vec<String>> {
         let mut shapes = Vec::new();
         for store in &self.stores {
@@ -131,7 +134,7 @@ impl World {
                     key.truncate(key.rfind('/').expect("a folder"));
                 }
             }
-            // A data key is made first and no harm if nothing was encrypted with it.
+            // A data key is created first, and an unused one is harmless.
             found.retain(|key| !key.contains("/keys/"));
             found.dedup();
             shapes.push(found);
@@ -146,7 +149,7 @@ fn segment(number: u64, fill: u8) -> WalFileContent {
 }
 
 fn file(name: WalName, content: Vec<u8>) -> WalFileContent {
-    WalFileContent::check(name, SYSTEM, content).expect("it is what its name says")
+    WalFileContent::check(name, SYSTEM, content).expect("the content matches the name")
 }
 
 fn source(node: &str) -> Source {
@@ -164,7 +167,7 @@ async fn put(repository: &Repository, file: &WalFileContent, node: &str) -> Resu
     archiver.put_wal(file, &source(node)).await.map(drop)
 }
 
-/// What a server would send: a data directory whose recovery needs the segments 4 and 5.
+/// Returns a tar archive of a data directory whose recovery needs segments 4 and 5.
 fn archive(base: &[u8]) -> Vec<u8> {
     let sum: String = crc32c::crc32c(base)
         .to_le_bytes()
@@ -181,7 +184,7 @@ fn archive(base: &[u8]) -> Vec<u8> {
     let mut control = vec![3; 512];
     control[..8].copy_from_slice(&SYSTEM.0.to_le_bytes());
     [
-        // A server sends it last; it must not matter.
+        // A real server sends the control file last, but the order must not matter.
         tar::tests::entry("global", b'5', b""),
         tar::tests::entry("global/pg_control", b'0', &control),
         tar::tests::entry("base", b'5', b""),
@@ -214,7 +217,7 @@ async fn back_up(
     writer.finish(ended_ms).await
 }
 
-/// A folder on something that is flushed in no time, where there is such a thing.
+/// Creates a temporary directory, on tmpfs if available so that fsync is fast.
 fn quick_folder() -> TempDir {
     let memory = Path::new("/dev/shm");
     let made = match memory.is_dir() {
@@ -228,7 +231,7 @@ fn ready(into: &Path) -> Result<(), String> {
     fs::write(into.join(RECOVERY), "").map_err(|error| error.to_string())
 }
 
-/// Whether a server could be started on it; then it is as it was backed up.
+/// Returns whether a server could start on the directory. If so, asserts that the restore is complete.
 fn starts(what: &str, into: &Path, base: &[u8]) -> bool {
     if !into.join("global/pg_control").exists() {
         return false;
@@ -239,7 +242,7 @@ fn starts(what: &str, into: &Path, base: &[u8]) -> bool {
     true
 }
 
-/// All that is there reads whole, and each backup of the catalogue can be restored with the WAL that it needs.
+/// Asserts that all objects verify and that every listed backup restores and has its WAL. Returns the backup IDs.
 async fn is_whole(what: &str, repository: &Repository, base: &[u8]) -> Vec<String> {
     let verified = verify(repository, &line(), None, None, |_, _| {}).await;
     let verified = verified.expect("is read");

@@ -1,4 +1,4 @@
-//! Restoring: into nothing, and over what is there.
+//! Crash tests for restoring into an empty directory and for delta restores.
 
 use super::*;
 use crate::unpack::restore_over;
@@ -62,7 +62,7 @@ async fn a_restore_that_is_broken_off_leaves_nothing_that_starts_and_may_be_begu
                 assert!(starts(what, &into, &content), "{what}");
             };
             let deaths = base.die_everywhere(1, life, after).await;
-            assert!(deaths >= 4, "{deaths} places to die at");
+            assert!(deaths >= 4, "only {deaths} crash points");
         }
     }
 }

@@ -1,10 +1,11 @@
-//! Archiving.
+//! Crash tests for WAL archiving.
 
 use super::*;
 use crate::wal::Stored;
 use std::sync::Mutex;
 
-/// One of each kind, and who brings it: the last but one differs from what is there, the last lies beyond a fork.
+/// Returns one WAL file of each kind, with its source. The second to last conflicts with an archived segment, and the
+/// last is past a fork.
 fn files() -> Vec<(WalFileContent, Source)> {
     let six = Segment::numbered(TimelineId(1), 6, MIB);
     let seven = Segment::numbered(TimelineId(1), 7, MIB);
@@ -32,7 +33,7 @@ fn differs(error: &Error) -> bool {
     matches!(error, Error::Different { .. })
 }
 
-/// Brings all of them; what was answered is noted in `said`.
+/// Archives all files, and records the acknowledged ones in `said`.
 async fn bring(
     repositories: &[Repository],
     files: &[(WalFileContent, Source)],
@@ -78,7 +79,7 @@ async fn what_was_said_to_be_archived_is_and_the_rest_can_be() {
                 file.name
             );
         }
-        // The server asks again, at another agent too: nothing is in the way.
+        // The server retries, possibly through another agent. No leftover may block that.
         let again = Mutex::default();
         bring(&repositories, &files, &again).await.expect("brings all");
         assert_eq!(again.lock().expect("no panic").len(), 10, "{what}");
@@ -97,5 +98,5 @@ async fn what_was_said_to_be_archived_is_and_the_rest_can_be() {
         }
     };
     let deaths = base.die_everywhere(1, life, after).await;
-    assert!(deaths > 60, "{deaths} places to die at");
+    assert!(deaths > 60, "only {deaths} crash points");
 }

@@ -1,16 +1,14 @@
-//! What lies beside backups and their WAL, and what nobody asks for any more one day.
+//! Retention of auxiliary objects, meaning those other than backups and their WAL.
 //!
-//! | what | goes |
-//! |---|---|
-//! | `quarantine/`, `diverged/` | when it has lain there for the policy's `aside` |
-//! | what a drill found | when it is older than `evidence`, and its backup is gone |
-//! | a dump that was made by hand | when the time is over until which it was to be kept; without one it stays |
-//! | what a dump that was never finished has left | when nobody has written to it for two days |
+//! * Objects in `quarantine/` and `diverged/` expire when they are older than the policy's `aside`.
+//! * A drill result expires when it is older than the policy's `evidence` and its backup is gone.
+//! * A manual dump expires at its `keep_until_ms`. Without one, it is kept.
+//! * An unfinished dump expires after two days without a write.
 //!
-//! Data keys of WAL stay: one is a few hundred bytes, and an agent that runs may be about to write with it. Those of what goes
-//! go with it.
+//! The data key of an expired item is deleted with it. WAL data keys are kept: each has only a few hundred bytes, and a
+//! running agent may be about to use it.
 //!
-//! Here, too, what is to go is marked first, and goes a grace later if it still is to go then.
+//! As with backups, items are marked first, and deleted after the grace period if they are still expired.
 
 use super::sweep::Sweeper;
 use super::{GIVEN_UP_MS, Seen};
@@ -26,7 +24,7 @@ use crate::store::Listed;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What something is that goes.
+/// The kind of an auxiliary item. `Evidence` is a drill result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Sort {
@@ -37,37 +35,37 @@ pub enum Sort {
     UnfinishedDump,
 }
 
-/// Something beside the backups that goes.
+/// An auxiliary item that is to be deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Leaving {
     pub sort: Sort,
-    /// Of the object, or of the dump.
+    /// The object's key, or the dump's ID.
     pub name: String,
     pub stored_bytes: u64,
-    /// When it was marked, ms since 1970; not yet where there is none.
+    /// When the item was marked, in Unix milliseconds. `None` if it is not marked yet.
     pub marked_ms: Option<i64>,
-    /// When it may be deleted.
+    /// When the item may be deleted.
     pub due_ms: i64,
-    /// Its objects, in the order in which they go.
+    /// The item's objects, in deletion order.
     #[serde(skip)]
     keys: Vec<String>,
-    /// What the name of its data key begins with.
+    /// The name prefix of the item's data keys.
     #[serde(skip)]
     data_key: Option<String>,
 }
 
-/// A mark: this is to go.
+/// Marks an auxiliary item for deletion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Mark {
     name: String,
     marked_ms: i64,
     due_ms: i64,
-    /// What the name of its data key begins with: whoever goes on with this may find nothing else left.
+    /// The name prefix of the item's data keys. A run that resumes the deletion may find no other trace of the item.
     #[serde(default)]
     data_key: Option<String>,
 }
 
-/// A look at all of it.
+/// A snapshot of all auxiliary objects and their markers.
 #[derive(Default)]
 pub(super) struct Beside {
     quarantine: Vec<Listed>,
@@ -75,7 +73,7 @@ pub(super) struct Beside {
     evidence: Vec<(Listed, String)>,
     dumps: Vec<Dump>,
     of_dumps: Vec<Listed>,
-    /// By the name of what is marked: the mark's own, and the mark.
+    /// Maps the name of each marked item to its marker's key and content.
     marks: BTreeMap<String, (String, Mark)>,
 }
 
@@ -97,7 +95,8 @@ impl Beside {
             diverged: repository.list(&line.all_diverged()).await?,
             evidence: evidence.collect(),
             of_dumps: repository.list(&line.dumps()).await?,
-            // After their objects: what is finished meanwhile is no half of one.
+            // List the metadata after the objects, so that a dump that finishes meanwhile is not taken for an
+            // unfinished one.
             dumps: dumps(repository, line).await?,
             marks: marks
                 .into_iter()
@@ -106,7 +105,7 @@ impl Beside {
         })
     }
 
-    /// What goes by `policy`; `seen`: the backups that there are.
+    /// Returns the items that `policy` expires. `seen` provides the existing backups.
     pub(super) fn leaving(&self, line: &Line, seen: &Seen, policy: &Policy, now_ms: i64) -> Vec<Leaving> {
         let backups: BTreeSet<&str> = seen.backups.iter().map(|entry| entry.id.as_str()).collect();
         let older = |age_ms: i64| {
@@ -170,7 +169,7 @@ impl Beside {
             if !goes {
                 continue;
             }
-            // The entry first: half a dump is none.
+            // Delete the metadata first, so that a partly deleted dump is never listed.
             let entry = line.dump(id);
             let rest = objects
                 .iter()
@@ -189,7 +188,7 @@ impl Beside {
         found
     }
 
-    /// Whether anything is left of what a mark names.
+    /// Returns whether any object of the item `name` remains.
     fn has(&self, line: &Line, name: &str) -> bool {
         let of_dump = format!("{}/{name}/", line.dumps());
         let objects = self.quarantine.iter().chain(&self.diverged);
@@ -201,7 +200,7 @@ impl Beside {
                 .any(|listed| listed.key.starts_with(&of_dump))
     }
 
-    /// Marks what is to go, takes the marks off what is not, and deletes what was marked for long enough.
+    /// Marks the expired items, unmarks the others, and deletes those that are due.
     pub(super) async fn mark_and_sweep(
         &self,
         sweeper: &mut Sweeper<'_>,
@@ -290,7 +289,7 @@ mod tests {
         };
         let writer = DumpWriter::begin(std::slice::from_ref(repository), &line(), of).await;
         let mut writer = writer.expect("begins");
-        // A whole part is in the store before the end.
+        // For an unfinished dump, write a full part so that it is uploaded.
         let bytes = if finishes { 1000 } else { 16 << 20 };
         writer.write(&vec![7; bytes]).await.expect("takes it");
         if finishes {
@@ -298,7 +297,7 @@ mod tests {
         }
     }
 
-    /// One of everything.
+    /// Returns a store with one item of each kind.
     async fn full() -> Arc<InMemory> {
         let inner = Arc::new(InMemory::new());
         let repository = open(Arc::clone(&inner) as Arc<dyn ObjectStore>).await;
@@ -377,12 +376,12 @@ mod tests {
         let with_marks = keys(&inner).await;
         assert!(
             before.iter().all(|key| with_marks.contains(key)),
-            "nothing goes at once"
+            "marking deletes nothing"
         );
-        // Another policy, or another clock: a mark is taken off, and a new grace begins.
+        // A change of policy or clock removes a marker, and the grace period restarts.
         run(&repository, in_days(91), false).await.expect("unmarks");
         let again = run(&repository, in_days(368), false).await.expect("marks");
-        assert_eq!(again.deleted.beside, 4, "all but what was found by a drill");
+        assert_eq!(again.deleted.beside, 4, "all but the drill result");
         let last = run(&repository, in_days(370), false).await.expect("sweeps");
         assert_eq!((last.deleted.beside, sorts(&last)), (1, vec![Evidence]));
         let left = keys(&inner).await;
@@ -392,7 +391,7 @@ mod tests {
                 .iter()
                 .all(|gone| !key.contains(gone))
         });
-        assert_eq!(left, expected, "with its data key, and without anything else");
+        assert_eq!(left, expected, "only the items and their data keys are deleted");
     }
 
     #[tokio::test]
@@ -414,7 +413,7 @@ mod tests {
                 let left = crate::dump::dumps(&repository, &line()).await.expect("lists");
                 for dump in &left {
                     let read = crate::dump::read_dump(&repository, dump, |_| Ok(())).await;
-                    assert!(read.is_ok(), "killed at {calls}: {} is half", dump.id);
+                    assert!(read.is_ok(), "killed at {calls}: {} is incomplete", dump.id);
                 }
                 run(&repository, in_days(368), false).await.expect("goes on");
                 run(&repository, in_days(368), false).await.expect("goes on");
@@ -425,6 +424,6 @@ mod tests {
                 broken_off += 1;
             }
         }
-        assert!(broken_off > 20, "{broken_off} places to be killed at");
+        assert!(broken_off > 20, "only {broken_off} crash points");
     }
 }

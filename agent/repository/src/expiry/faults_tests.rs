@@ -1,4 +1,4 @@
-//! Expiry that is killed at any call, that runs twice at once, and that meets people and backups on its way.
+//! Tests retention under crashes at any store call, concurrent runs, and races with pins and new backups.
 
 use super::*;
 use crate::backup::{BackupFacts, BackupWriter};
@@ -24,7 +24,7 @@ pub(super) fn line() -> Line {
     Line::new("demo", SystemId(1))
 }
 
-/// Later than anything that the store's clock says: this is when expiry runs.
+/// Returns a time `days` after the current time of the store's clock.
 #[expect(clippy::disallowed_methods, reason = "the store in memory goes by it")]
 pub(super) fn later(days: i64) -> i64 {
     let now = std::time::SystemTime::now()
@@ -33,7 +33,7 @@ pub(super) fn later(days: i64) -> i64 {
     i64::try_from(now.as_millis()).expect("fits") + days * DAY
 }
 
-/// The server's archive of a data directory that needs WAL from `start` to `stop`.
+/// Returns a tar archive of a data directory that needs WAL from `start` to `stop`.
 fn archive(start: u64, stop: u64) -> Vec<u8> {
     let manifest = format!(
         r#"{{"Files": [], "WAL-Ranges": [{{"Timeline": 1, "Start-LSN": "{}", "End-LSN": "{}"}}]}}"#,
@@ -73,7 +73,7 @@ pub(super) async fn back_up(
     writer.finish(ended_ms).await
 }
 
-/// Backups f1, i1, f2, f3 with WAL from segment 1 to 20, and what a backup that was broken off has left.
+/// Returns a store with backups f1, i1, f2 and f3, WAL segments 1 to 20, and the leftovers of an interrupted backup.
 async fn base() -> Arc<InMemory> {
     let inner = Arc::new(InMemory::new());
     let repository = Repository::over(Arc::clone(&inner) as Arc<dyn ObjectStore>)
@@ -83,7 +83,7 @@ async fn base() -> Arc<InMemory> {
         let segment = Segment::numbered(TimelineId(1), number, MIB);
         let key = line().segment(segment);
         let name = segment.to_string();
-        // Some bytes that do not compress: only of an object that is no husk the size of segments is learnt.
+        // Add incompressible bytes, because the segment size is not taken from very small objects.
         let mut content = vec![0; 1 << 20];
         for (at, byte) in content.iter_mut().take(600).enumerate() {
             *byte = blake3::hash(&[number as u8, at as u8, (at >> 8) as u8]).as_bytes()[0];
@@ -133,7 +133,7 @@ pub(super) fn policy(grace_days: i64) -> Policy {
     }
 }
 
-/// All that is in the catalogue has all of its content and WAL.
+/// Asserts that every listed backup has all its content and WAL. Returns the backup IDs.
 async fn check_whole(repository: &Repository, what: &str) -> BTreeSet<String> {
     let there = inventory(repository, &line()).await.expect("lists");
     let all = backups(repository, &line()).await.expect("lists");
@@ -149,11 +149,11 @@ async fn check_whole(repository: &Repository, what: &str) -> BTreeSet<String> {
             assert!(read.is_ok(), "{what}: {}: {read:?}", entry.id);
         }
     }
-    assert_eq!(there.holes(), [], "{what}: retention looks like a hole");
+    assert_eq!(there.holes(), [], "{what}: retention left a gap");
     all.into_iter().map(|entry| entry.id).collect()
 }
 
-/// Keys without those whose names are random.
+/// Returns the store's keys, without their random components.
 async fn shape(inner: &InMemory) -> Vec<String> {
     let mut found = keys(inner).await;
     for key in &mut found {
@@ -274,7 +274,7 @@ async fn expiry_killed_at_any_call_leaves_all_that_is_catalogued_whole_and_is_go
     for effect in [false, true] {
         for calls in 1.. {
             let inner = forked(&base);
-            // Opening takes calls of its own.
+            // Allow for the calls that opening the repository makes.
             let faulty = FaultyStore::broken_after(&inner, calls + 10, effect);
             let victim = Repository::over(faulty).await.expect("opens");
             let marking = run(&victim, later(3)).await;
@@ -303,7 +303,7 @@ async fn expiry_killed_at_any_call_leaves_all_that_is_catalogued_whole_and_is_go
             broken_off += 1;
         }
     }
-    assert!(broken_off > 100, "{broken_off} places to be killed at");
+    assert!(broken_off > 100, "only {broken_off} crash points");
 }
 
 #[tokio::test]
@@ -376,7 +376,7 @@ async fn a_pin_that_was_granted_holds_however_it_meets_the_sweep() {
     }
     assert!(
         granted > 5 && refused > 5,
-        "{granted} granted, {refused} refused: they never met"
+        "{granted} granted, {refused} refused: the race was not exercised"
     );
 }
 
@@ -400,7 +400,7 @@ async fn an_increment_that_was_finished_has_all_that_it_is_an_increment_of() {
             back_up(&writer, "late", 10, Some("f2")).await
         };
         let sweeping = async {
-            // The writer compresses on other threads, so on a busy machine it would never come first.
+            // The writer compresses on other threads, so on a busy machine it would never win the race.
             while seed % 4 == 0
                 && !keys(&inner)
                     .await
@@ -432,7 +432,7 @@ async fn an_increment_that_was_finished_has_all_that_it_is_an_increment_of() {
     }
     assert!(
         finished > 5 && refused > 5,
-        "{finished} finished, {refused} refused: they never met"
+        "{finished} finished, {refused} refused: the race was not exercised"
     );
 }
 
@@ -460,7 +460,7 @@ async fn a_backup_that_was_taken_for_given_up_is_not_finished_without_its_conten
     ]
     .concat();
     writer.write(&long).await.expect("takes it");
-    // The first part is on its way to the store.
+    // Wait until the first part is uploaded.
     while !keys(&inner).await.iter().any(|key| key.contains("slow/parts")) {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
@@ -468,7 +468,7 @@ async fn a_backup_that_was_taken_for_given_up_is_not_finished_without_its_conten
     run(&repository, later(5)).await.expect("sweeps");
     assert!(
         !keys(&inner).await.iter().any(|key| key.contains("slow")),
-        "it was given up"
+        "the abandoned backup was deleted"
     );
     let late = writer.finish(later(5)).await;
     assert!(late.is_err(), "{late:?}");
@@ -486,7 +486,7 @@ async fn a_backup_that_is_being_made_is_left_alone_however_long_it_takes() {
             busy.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>(),
         );
         async move {
-            // By the store's clock all of it was written just now: so late that this is long ago.
+            // The store's clock dates all objects to now, so use a time in the distant future.
             let seen = expire(&repository, &line(), &policy(0), i64::MAX / 2, &busy, true).await;
             let going = seen.expect("previews").going.into_iter();
             going.map(|going| going.backup).collect::<Vec<String>>()
@@ -501,7 +501,7 @@ async fn a_backup_that_is_being_made_is_left_alone_however_long_it_takes() {
     assert_eq!(
         goes(&["i1"]).await,
         ["f2", "debris"],
-        "it waits for its WAL; and what it is made of"
+        "a backup that awaits its WAL keeps its parent too"
     );
     expire(
         &repository,
@@ -535,7 +535,7 @@ async fn many_pins_do_not_stop_it_and_a_store_that_is_too_slow_is_told() {
         };
         pin(&repository, &line(), &kept).await.expect("is pinned");
     }
-    // One after the other they would take longer than a look holds.
+    // Reading the pins sequentially would exceed the time limit of the check.
     for (each, goes) in [(Duration::from_secs(1), true), (Duration::from_secs(10), false)] {
         let inner = forked(&inner);
         let slow = Repository::over(FaultyStore::slow(&inner, each, Duration::ZERO))

@@ -1,4 +1,4 @@
-//! Retention in an archive with many WAL directories.
+//! Tests retention in an archive with many WAL directories.
 
 use super::faults_tests::{back_up, later, line, open, policy};
 use super::{Seen, expire};
@@ -9,7 +9,7 @@ use object_store::memory::InMemory;
 use object_store::{ObjectStoreExt, PutPayload};
 use std::sync::Arc;
 
-/// Segments of 1 MiB in one directory.
+/// The number of 1 MiB segments in one directory.
 const DIRECTORY: u64 = 4_096;
 
 #[tokio::test]

@@ -1,20 +1,21 @@
-//! Carrying a verdict of retention out, in two phases, by whoever comes along.
+//! Executes retention decisions in two phases: mark, then sweep.
 //!
-//! What is to go is marked; a later run deletes what was marked for as long as the policy's grace, and still is to go by what
-//! is there then. Any number of runs may be under way at once, and each may end anywhere: every step leaves a repository in
-//! which all that is in the catalogue can be restored, and the next run goes on.
+//! A run marks the expired objects. A later run deletes those that have been marked for the policy's grace period and
+//! are still expired. Any number of runs may be concurrent, and each may crash at any point: after every step, all
+//! listed backups are restorable, and the next run resumes.
 //!
-//! | order | why |
-//! |---|---|
-//! | a mark, then nothing for a while | a policy that was mistyped is noticed before anything is gone |
-//! | "it has begun", then a look at pins and increments | whoever pins a backup writes first and looks then: one sees the other |
-//! | the entry in the catalogue, then the content | a restore never chooses a backup that is half gone |
-//! | increments before what they are increments of | a chain never lacks its beginning |
-//! | backups, then WAL | judged anew in between: what still is in the catalogue keeps its WAL |
-//! | what WAL was deleted is noted, then it is deleted | retention never looks like a hole |
+//! The order of the steps matters:
+//! * The grace period follows the mark, so that a mistyped policy can be noticed before anything is deleted.
+//! * The "deletion begun" marker precedes the check for pins and incremental backups. Their writers also write first
+//!   and check afterward, so one always sees the other.
+//! * Metadata is deleted before content, so that a restore never chooses a partly deleted backup.
+//! * Incremental backups are deleted before their parents, so that no chain loses its start.
+//! * Backups are deleted before WAL, and the policy is evaluated again in between, so that every listed backup keeps
+//!   its WAL.
+//! * WAL deletions are recorded before they happen, so that they never look like gaps.
 //!
-//! Nothing but marks is ever created here, and nothing is deleted but: what the verdict names, pins' leftovers, what a
-//! backup that was never finished has left behind, and what `beside` names.
+//! This module creates only markers. It deletes only what the policy has expired, obsolete pins, the leftovers of
+//! abandoned backups, and the objects that `auxiliary_objects` selects.
 
 mod beside;
 mod seen;
@@ -38,10 +39,10 @@ use seen::Seen;
 use serde::{Deserialize, Serialize};
 use sweep::Sweeper;
 
-/// A backup without an entry that nobody has written to for so long was given up by its writer.
+/// An unfinished backup counts as abandoned if it has not been written to for this long.
 const GIVEN_UP_MS: i64 = 2 * 86_400_000;
 
-/// A mark: this is to go.
+/// Marks a backup for deletion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tombstone {
     pub backup: String,
@@ -49,63 +50,64 @@ pub(crate) struct Tombstone {
     pub due_ms: i64,
 }
 
-/// What goes, and when.
+/// A backup that is to be deleted, and when.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Going {
     pub backup: String,
-    /// False for what a backup that was never finished has left behind.
+    /// False for the leftovers of an abandoned backup.
     pub finished: bool,
     pub stored_bytes: u64,
-    /// When it was marked, ms since 1970; not yet where there is none.
+    /// When the backup was marked, in Unix milliseconds. `None` if it is not marked yet.
     pub marked_ms: Option<i64>,
-    /// When it may be deleted.
+    /// When the backup may be deleted.
     pub due_ms: i64,
 }
 
-/// A backup that was due, and was not deleted.
+/// A backup whose deletion was due but was deferred.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PutOff {
     pub backup: String,
     pub why: String,
 }
 
-/// What was deleted in this run.
+/// The objects that one run deleted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Deleted {
     pub backups: Vec<String>,
     pub segments: u64,
-    /// Things beside the backups: [`Leaving`].
+    /// The number of auxiliary items deleted; see [`Leaving`].
     pub beside: u64,
     pub objects: u64,
     pub stored_bytes: u64,
 }
 
-/// What a run found, and did.
+/// The result of a retention run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Expiry {
     pub verdict: Verdict,
-    /// What the verdict has go, as it was before this run.
+    /// The backups to delete, in their state before this run.
     pub going: Vec<Going>,
-    /// Bytes of the WAL that goes.
+    /// The stored size of the expired WAL.
     pub wal_bytes: u64,
-    /// What goes of all that lies beside the backups, as it was before this run.
+    /// The auxiliary items to delete, in their state before this run.
     pub beside: Vec<Leaving>,
     pub deleted: Deleted,
-    /// What was due, and stays for now.
+    /// The due deletions that were deferred.
     pub put_off: Vec<PutOff>,
-    /// Marked before, and kept now.
+    /// The backups that were marked earlier but are now retained.
     pub rescued: Vec<String>,
     /// The restore windows before this run. Only [`expire_telling`] determines them.
     pub before: Option<Vec<Window>>,
-    /// The same once everything that is expired has been deleted.
+    /// The restore windows after all expired objects have been deleted.
     pub after: Option<Vec<Window>>,
 }
 
-/// Looks at a line of a repository, and marks and deletes what `policy` does not keep; with `preview`, nothing. The backups
-/// `busy` are under way, as the cluster says; without its word what nobody has written to for two days is taken for given up.
+/// Applies `policy` to an incarnation: marks expired objects, and deletes those that are due. With `preview`, changes
+/// nothing. `busy` lists the backups that the cluster reports as running. Any other unfinished backup counts as
+/// abandoned after two days without a write.
 ///
 /// # Errors
-/// The store does not answer, or something in the catalogue is damaged. What was begun is gone on with by the next run.
+/// Fails if the store is unavailable or backup metadata is damaged. The next run resumes.
 pub async fn expire(
     repository: &Repository,
     line: &Line,
@@ -117,10 +119,8 @@ pub async fn expire(
     expire_until_done(repository, line, policy, now_ms, busy, preview, None).await
 }
 
-/// [`expire`] for an operator: it tells how many objects it has deleted, and lists all WAL for the restore windows.
-///
-/// # Errors
-/// As [`expire`].
+/// Like [`expire`], but reports the number of deleted objects as it proceeds, and lists all WAL to compute the restore
+/// windows.
 pub async fn expire_telling(
     repository: &Repository,
     line: &Line,
@@ -197,7 +197,7 @@ async fn expire_once(
     sweeper.finish_what_was_broken_off(&seen, &expiry.rescued).await?;
     sweeper.mark(&seen, &expiry).await?;
     sweeper.sweep_backups(&seen, &expiry.going).await?;
-    // What is there now decides on WAL, not what was there when the backups were judged.
+    // Evaluate the policy again, so that WAL retention is based on the backups that exist now.
     let (seen, verdict) = Seen::judge(repository, line, busy, policy, now_ms).await?;
     wal::mark_and_sweep(&mut sweeper, &seen, &verdict).await?;
     beside.mark_and_sweep(&mut sweeper, &expiry.beside).await?;
@@ -206,10 +206,7 @@ async fn expire_once(
     Ok(expiry)
 }
 
-/// When each backup that is marked may be deleted, ms since 1970.
-///
-/// # Errors
-/// The store does not list.
+/// Returns when each marked backup may be deleted, in Unix milliseconds.
 pub async fn marked(
     repository: &Repository,
     line: &Line,

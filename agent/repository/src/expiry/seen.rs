@@ -1,4 +1,4 @@
-//! What lies in a line of a repository, as far as retention is concerned.
+//! Reads the state of an incarnation that retention decisions are based on.
 
 use super::{GIVEN_UP_MS, Tombstone};
 use crate::catalogue::{Catalogue, backups};
@@ -11,22 +11,22 @@ use crate::repository::Repository;
 use crate::retention::{Facts, Policy, Verdict, Window, decide, windows};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A look.
+/// The backups, WAL, pins and markers of an incarnation at one time.
 pub(super) struct Seen {
     /// See [`Facts::successors`].
     pub successors: Vec<Catalogue>,
     pub backups: Vec<Catalogue>,
-    /// It omits directories in which every segment is needed.
+    /// The archived WAL, without the directories in which every segment is needed.
     pub inventory: Inventory,
     pub unlisted: Unlisted,
     pub pins: Vec<Pin>,
     pub proofs: Vec<Proof>,
-    /// Backups whose making is under way.
+    /// The IDs of backups that are in progress.
     pub busy: Vec<String>,
     pub tombstones: BTreeMap<String, Tombstone>,
-    /// Backups whose deletion has begun, and when, by the store's clock.
+    /// Maps each backup whose deletion has begun to the start time, by the store's clock.
     pub begun: BTreeMap<String, i64>,
-    /// What lies in the folder of each backup that has no entry.
+    /// The backups that have objects but no metadata, by ID.
     pub unfinished: BTreeMap<String, Unfinished>,
 }
 
@@ -108,7 +108,8 @@ impl Seen {
         )
     }
 
-    /// The restore windows before and after the verdict is carried out. Gaps can be anywhere, so this lists all WAL.
+    /// Returns the restore windows before and after the decision is executed. Gaps can be anywhere, so this lists all
+    /// WAL.
     pub(super) async fn windows(
         &self,
         repository: &Repository,
@@ -131,7 +132,7 @@ impl Seen {
         Ok((before, windows(&kept, &inventory)))
     }
 
-    /// Backups that nobody goes on writing, with the bytes that they left.
+    /// Returns the abandoned backups, with the stored size of their leftovers.
     pub(super) fn given_up(&self, now_ms: i64) -> impl Iterator<Item = (&String, u64)> {
         let since = now_ms.saturating_sub(GIVEN_UP_MS);
         let given_up = self
@@ -141,7 +142,7 @@ impl Seen {
         given_up.map(|(id, one)| (id, one.stored_bytes))
     }
 
-    /// Backups that were marked and are not to go any more.
+    /// Returns the marked backups that are no longer expired.
     pub(super) fn rescued(&self, verdict: &Verdict, now_ms: i64) -> Vec<String> {
         let given_up: BTreeSet<&String> = self.given_up(now_ms).map(|(id, _)| id).collect();
         let goes = |id: &String| {

@@ -1,4 +1,4 @@
-//! Marking backups, and deleting those whose time has come.
+//! Marks expired backups, and deletes those that are due.
 
 use super::seen::Seen;
 use super::{Deleted, Expiry, Going, PutOff, Tombstone};
@@ -15,11 +15,11 @@ use futures::StreamExt;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Objects that are deleted at once.
+/// The number of objects deleted concurrently.
 const AT_ONCE: usize = 8;
-/// For how long a look holds: what takes longer is left to the next run.
+/// The maximum duration of the final check before a deletion. If it takes longer, the backup is left to the next run.
 const LOOK_HOLDS: Duration = Duration::from_secs(60);
-/// Whoever began to delete a backup and has not done so by now never will.
+/// A deletion that began this long ago counts as abandoned.
 const ABANDONED_MS: i64 = 3_600_000;
 
 pub(super) struct Sweeper<'a> {
@@ -29,12 +29,13 @@ pub(super) struct Sweeper<'a> {
     pub now_ms: i64,
     pub deleted: Deleted,
     pub put_off: Vec<PutOff>,
-    /// Is told how many objects were deleted.
+    /// Called with the number of objects deleted so far.
     pub tell: &'a (dyn Fn(u64) + Sync),
 }
 
 impl Sweeper<'_> {
-    /// Of a backup whose entry is gone the rest goes as well.
+    /// Finishes deleting the backups whose metadata is already gone, and removes stale deletion markers of retained
+    /// backups.
     pub(super) async fn finish_what_was_broken_off(
         &mut self,
         seen: &Seen,
@@ -42,7 +43,8 @@ impl Sweeper<'_> {
     ) -> Result<(), Error> {
         for (id, since) in &seen.begun {
             if !seen.backups.iter().any(|entry| entry.id == *id) {
-                // Its writer may be about to write the entry; it looks for our mark afterwards, and takes it back.
+                // The backup's writer may be about to write the metadata. It then checks for our marker, and deletes
+                // the metadata again.
                 self.delete_rest(id).await?;
             } else if rescued.contains(id) && since.saturating_add(ABANDONED_MS) < self.now_ms {
                 self.repository.delete(&self.line.sweep(id)).await?;
@@ -51,7 +53,7 @@ impl Sweeper<'_> {
         Ok(())
     }
 
-    /// Marks what is to go, and takes the marks off what is not.
+    /// Marks the expired backups, and unmarks the others.
     pub(super) async fn mark(&self, seen: &Seen, expiry: &Expiry) -> Result<(), Error> {
         for going in expiry.going.iter().filter(|going| going.marked_ms.is_none()) {
             let stone = Tombstone {
@@ -67,7 +69,7 @@ impl Sweeper<'_> {
         for id in &expiry.rescued {
             self.repository.delete(&self.line.tombstone(id)).await?;
         }
-        // A mark without a backup is what a run that was broken off has left.
+        // A marker without a backup is the leftover of an interrupted run.
         for id in seen.tombstones.keys() {
             let there = seen.unfinished.contains_key(id) || seen.backups.iter().any(|entry| entry.id == *id);
             if !there {
@@ -78,7 +80,7 @@ impl Sweeper<'_> {
     }
 
     pub(super) async fn sweep_backups(&mut self, seen: &Seen, going: &[Going]) -> Result<(), Error> {
-        // The newest first: an increment goes before what it is an increment of.
+        // Delete the newest first, so that an incremental backup is deleted before its parent.
         let now_ms = self.now_ms;
         for going in going.iter().rev().filter(|going| going.due_ms <= now_ms) {
             self.sweep(seen, going).await?;
@@ -129,7 +131,8 @@ impl Sweeper<'_> {
         Ok(())
     }
 
-    /// What keeps it after all. Judged anew, by what has changed since: pins, proofs, and new backups that may be increments of it.
+    /// Returns the reason to keep a backup after all, if any. Evaluates the policy again with the current pins, drill
+    /// results and backups, which may include new incremental backups based on it.
     async fn kept_by(&self, seen: &Seen, going: &Going) -> Result<Option<&'static str>, Error> {
         let now_there = backups(self.repository, self.line).await?;
         if !going.finished {
@@ -159,16 +162,17 @@ impl Sweeper<'_> {
             },
         );
         let expired = verdict.expired.iter().any(|it| it.backup == going.backup);
-        // Somebody else was quicker: the rest goes all the same.
+        // If a concurrent run has deleted the metadata, the remaining objects must still be deleted.
         let gone = !now_there.iter().any(|entry| entry.id == going.backup);
         Ok((!expired && !gone).then_some("the backup is now pinned or retained by the policy"))
     }
 
-    /// All of a backup but its entry, which is gone: content, data key, pins that are over, and last the marks.
+    /// Deletes the remains of a backup whose metadata is gone: its content, data keys and expired pins, and finally its
+    /// markers.
     async fn delete_rest(&mut self, id: &str) -> Result<(), Error> {
         let mut keys = Vec::new();
         for listed in self.repository.list(&self.line.backup_folder(id)).await? {
-            // An entry that appeared meanwhile is its writer's to take back.
+            // If metadata has appeared meanwhile, its writer deletes it again.
             if listed.key != self.line.backup(id) {
                 self.deleted.stored_bytes += listed.bytes;
                 keys.push(listed.key);

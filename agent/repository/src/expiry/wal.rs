@@ -1,4 +1,4 @@
-//! Marking WAL that nobody needs, and deleting it when its time has come.
+//! Marks WAL that is no longer needed, and deletes it when it is due.
 
 use super::seen::Seen;
 use super::sweep::Sweeper;
@@ -14,7 +14,7 @@ use agent_core::pg::TimelineId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// WAL that is to go.
+/// Marks WAL ranges for deletion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct WalMark {
     marked_ms: i64,
@@ -22,19 +22,19 @@ struct WalMark {
     spans: Vec<Span>,
 }
 
-/// WAL that is gone.
+/// Records the WAL ranges that retention has deleted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Gone {
     spans: Vec<Span>,
 }
 
-/// What WAL of a line was deleted by retention.
+/// Returns the WAL ranges of an incarnation that retention has deleted.
 pub(crate) async fn expired(repository: &Repository, line: &Line) -> Result<Vec<Span>, Error> {
     let records: Vec<(String, Gone)> = repository.read_all(&line.expired()).await?;
     Ok(merged(records.into_iter().flat_map(|(_, gone)| gone.spans)))
 }
 
-/// Brings the marks up to the verdict, and deletes what was marked for long enough.
+/// Updates the WAL markers to match the decision, and deletes the ranges that are due.
 pub(super) async fn mark_and_sweep(
     sweeper: &mut Sweeper<'_>,
     seen: &Seen,
@@ -49,7 +49,8 @@ pub(super) async fn mark_and_sweep(
         let left = common(&mark.spans, &wanted);
         let mut key = key;
         if left != merged(mark.spans.iter().copied()) {
-            // Kept by now, or gone: it counts from the beginning if it is to go once more.
+            // Drop the ranges that are now retained or already deleted. If one expires again, its grace period
+            // restarts.
             let stale = key;
             key = write_mark(
                 sweeper,
@@ -98,7 +99,7 @@ async fn write_mark(sweeper: &Sweeper<'_>, mark: &WalMark) -> Result<String, Err
 
 async fn sweep(sweeper: &mut Sweeper<'_>, seen: &Seen, spans: &[Span]) -> Result<(), Error> {
     let inventory = &seen.inventory;
-    // What is marked and not deleted yet can still be kept: it keeps its WAL till then.
+    // A marked backup can still be rescued, so it keeps its WAL until it is deleted.
     let needed: Vec<Span> = seen
         .backups
         .iter()
@@ -128,7 +129,7 @@ async fn sweep(sweeper: &mut Sweeper<'_>, seen: &Seen, spans: &[Span]) -> Result
     sweep_small(sweeper, seen, &gone).await
 }
 
-/// Notes what goes, with all that went before; then the older notes are of no use.
+/// Records the segments to delete, merged with all earlier records, and then removes those records.
 async fn note(sweeper: &Sweeper<'_>, gone: &BTreeMap<TimelineId, BTreeSet<u64>>) -> Result<(), Error> {
     let (repository, line) = (sweeper.repository, sweeper.line);
     let older: Vec<(String, Gone)> = repository.read_all(&line.expired()).await?;
@@ -150,7 +151,7 @@ async fn note(sweeper: &Sweeper<'_>, gone: &BTreeMap<TimelineId, BTreeSet<u64>>)
     Ok(())
 }
 
-/// Labels and unfinished segments of the same stretches, and which of their segments were put right.
+/// Deletes the backup history files, partial segments and repair records in the deleted ranges.
 async fn sweep_small(
     sweeper: &mut Sweeper<'_>,
     seen: &Seen,
@@ -171,7 +172,7 @@ async fn sweep_small(
             let behind = gone
                 .get(&segment.timeline)
                 .and_then(|numbers| numbers.last())
-                // Where a timeline was left its last segment is unfinished, and comes right after those that went.
+                // An old timeline ends in a partial segment, which immediately follows the deleted ones.
                 .is_some_and(|last| number <= last.saturating_add(1));
             if behind && !seen.still_has(segment.timeline, number, gone) {
                 sweeper.deleted.stored_bytes += listed.bytes;
@@ -197,7 +198,7 @@ impl Seen {
     }
 }
 
-/// The same stretches, sorted, with those that touch made one.
+/// Sorts the ranges, and merges those that overlap or are adjacent.
 fn merged(spans: impl IntoIterator<Item = Span>) -> Vec<Span> {
     let mut all: Vec<Span> = spans.into_iter().collect();
     all.sort_by_key(|span| (span.timeline, span.first, span.last));
@@ -213,7 +214,6 @@ fn merged(spans: impl IntoIterator<Item = Span>) -> Vec<Span> {
     found
 }
 
-/// What is in both.
 fn common(one: &[Span], other: &[Span]) -> Vec<Span> {
     let outside: Vec<Span> = one.iter().flat_map(|span| span.without(other)).collect();
     merged(one.iter().flat_map(|span| span.without(&outside)))

@@ -1,10 +1,10 @@
-//! The day, week, month and year of a moment, in UTC, as numbers that tell one from the next.
+//! Maps timestamps to consecutively numbered days, weeks, months and years, in UTC.
 
 use agent_core::units::utc;
 
 const DAY_MS: i64 = 86_400_000;
 
-/// A stretch of the calendar.
+/// A kind of calendar period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stretch {
     Day,
@@ -14,7 +14,7 @@ pub(super) enum Stretch {
 }
 
 impl Stretch {
-    /// Which one `ms` lies in: larger is later, and two moments have the same number if they are in the same one.
+    /// Returns the number of the period that contains `ms`. Later periods have higher numbers.
     pub(super) fn of(self, ms: i64) -> i64 {
         let day = ms.div_euclid(DAY_MS);
         let date = utc(ms.div_euclid(1_000));
@@ -43,7 +43,7 @@ mod tests {
             // The 16th of November 2026 is a Monday.
             (Stretch::Week, "2026-11-16 00:00Z", "2026-11-22 23:59Z", 0),
             (Stretch::Week, "2026-11-15 23:59Z", "2026-11-16 00:00Z", 1),
-            // The week goes on over the end of the year.
+            // A week can span the end of a year.
             (Stretch::Week, "2026-12-28 00:00Z", "2027-01-03 23:59Z", 0),
             (Stretch::Month, "2026-11-01 00:00Z", "2026-11-30 23:59Z", 0),
             (Stretch::Month, "2026-12-31 23:59Z", "2027-01-01 00:00Z", 1),

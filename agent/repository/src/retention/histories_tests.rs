@@ -1,5 +1,5 @@
-//! Random histories of a cluster, random policies: what the policy promises can be restored afterwards, and what the verdict
-//! shows as restorable is.
+//! Property tests with random cluster histories and policies. Everything that a policy guarantees must remain
+//! restorable, and so must every reported restore window.
 
 use super::*;
 use crate::catalogue::tests::entry;
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const HOUR: i64 = 3_600_000;
 
-/// Numbers that are the same for the same seed.
+/// A deterministic random number generator (SplitMix64).
 pub(crate) struct Dice(u64);
 
 impl Dice {
@@ -21,7 +21,7 @@ impl Dice {
         Dice(seed)
     }
 
-    /// 0 to `below` - 1.
+    /// Returns a number from 0 to `below` - 1.
     pub(crate) fn roll(&mut self, below: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
@@ -39,11 +39,11 @@ struct World {
     dice: Dice,
     now_ms: i64,
     timeline: TimelineId,
-    /// The segment that is written now.
+    /// The number of the segment being written.
     number: u64,
     newest_timeline: u32,
     inventory: Inventory,
-    /// When each segment was full, which the store's clock says later, if ever.
+    /// When each segment was completed. It is archived later, or never.
     full_ms: BTreeMap<(TimelineId, u64), i64>,
     backups: Vec<Catalogue>,
     pins: Vec<Pin>,
@@ -80,7 +80,7 @@ impl World {
                 _ => self.fill_a_segment(),
             }
         }
-        // The catalogue is sorted by time.
+        // Backup listings are sorted by end time.
         self.backups
             .sort_by(|a, b| (a.ended_ms, &a.id).cmp(&(b.ended_ms, &b.id)));
     }
@@ -134,7 +134,7 @@ impl World {
         let known: Vec<(TimelineId, u64)> = self.full_ms.keys().copied().collect();
         if !known.is_empty() {
             let (timeline, number) = known[self.dice.roll(known.len() as u64) as usize];
-            // The server was to follow a timeline, perhaps, that begins later.
+            // The recovery may have targeted a timeline that begins after its end.
             let later = self.inventory.histories.values();
             let later = later.filter(|later| {
                 later
@@ -227,7 +227,7 @@ impl World {
         )
     }
 
-    /// What is left when the verdict is carried out.
+    /// Returns the backups and WAL that remain after the decision is executed.
     fn without(&self, verdict: &Verdict) -> (Vec<Catalogue>, Inventory) {
         let goes: BTreeSet<&str> = verdict.expired.iter().map(|it| it.backup.as_str()).collect();
         let kept = self
@@ -245,7 +245,7 @@ impl World {
     }
 }
 
-/// The segments that can be replayed from `entry` along `timeline`; worked out one by one.
+/// Returns the segments that can be replayed from `entry` along `timeline`. This is a naive reference implementation.
 fn replayable(entry: &Catalogue, inventory: &Inventory, timeline: TimelineId) -> BTreeSet<(TimelineId, u64)> {
     let mut found = BTreeSet::new();
     if !entry.reaches(inventory, timeline) {
@@ -267,7 +267,7 @@ fn replayable(entry: &Catalogue, inventory: &Inventory, timeline: TimelineId) ->
     found
 }
 
-/// For each complete backup the segments that can be replayed from it.
+/// Each complete backup, with the segments that can be replayed from it.
 type Ways<'a> = Vec<(&'a Catalogue, BTreeSet<(TimelineId, u64)>)>;
 
 fn ways<'a>(backups: &'a [Catalogue], inventory: &Inventory, timeline: TimelineId) -> Ways<'a> {
@@ -277,7 +277,7 @@ fn ways<'a>(backups: &'a [Catalogue], inventory: &Inventory, timeline: TimelineI
         .collect()
 }
 
-/// The backups from which the moment can be restored in which a segment became full.
+/// Returns the backups from which recovery can reach the end of segment `at`.
 fn restorable<'a>(ways: &Ways<'a>, at: (TimelineId, u64)) -> Vec<&'a Catalogue> {
     ways.iter()
         .filter(|(entry, _)| entry.stop.0 <= (at.1 + 1) * MIB)
@@ -294,7 +294,7 @@ fn check(seed: u64) {
     let (kept, left) = world.without(&verdict);
     let say = |what: String| format!("seed {seed}: {what}; {policy:?}");
 
-    // What is kept and could be restored still can.
+    // A kept backup that was restorable is still restorable.
     let before = complete(&world.backups, &world.inventory);
     let after: BTreeSet<&str> = complete(&kept, &left).iter().map(|it| it.id.as_str()).collect();
     for entry in &before {
@@ -324,9 +324,9 @@ fn check(seed: u64) {
         say("no proven backup is left".to_owned())
     );
 
-    // Every moment that could be restored within the time can be.
+    // Every point in the `within` period that was restorable still is.
     let begin = policy.within.map(|within| world.now_ms - within.ms);
-    // And so can all since the oldest of the newest full ones on the cluster's line.
+    // So is every point since the oldest of the `last` full backups in the current timeline history.
     let current = world.inventory.current_timeline();
     let on_line: Vec<&&Catalogue> = before
         .iter()
@@ -354,7 +354,7 @@ fn check(seed: u64) {
         }
     }
 
-    // What is shown as a window is one.
+    // Every point of each reported window can be planned.
     for window in windows(&kept, &left) {
         let from = kept
             .iter()
@@ -374,7 +374,7 @@ fn check(seed: u64) {
         }
     }
 
-    // Once is enough, and retention looks like no hole.
+    // A second run expires nothing more, and retention creates no gaps.
     let again = decide(
         &policy,
         &Facts {

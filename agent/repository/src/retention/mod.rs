@@ -1,17 +1,17 @@
-//! Which backups and which WAL a policy keeps. Pure: what is there comes in, a verdict comes out.
+//! Decides which backups and WAL a retention policy keeps. This module is pure; `expiry` executes its decisions.
 //!
-//! Everything goes by time and by lineage. The number of a timeline says nothing of its age, and the name of a backup nothing
-//! at all.
+//! Decisions depend only on times and timeline history. Neither a timeline's number nor a backup's ID indicates its
+//! age.
 //!
-//! | file | does |
-//! |---|---|
-//! | `policy` | what the operator wants kept |
-//! | `calendar` | the day, week, month and year of a moment |
-//! | `verdict` | which backups go, and which WAL nobody needs then |
-//! | `window` | from when to when a restore can go |
+//! * `policy`: the operator's settings.
+//! * `calendar`: the day, week, month and year of a timestamp.
+//! * `selection`: which backups expire, and which WAL is then unneeded.
+//! * `window`: the time ranges that can be restored.
 //!
-//! *Invariant:* of the newest complete backup and of the newest proven one of the cluster's line nothing ever goes.
-//! *Invariant:* with a backup all those that it is an increment of are kept.
+//! Invariants:
+//! * In the cluster's current timeline history, the newest complete backup and the newest backup with a successful
+//!   drill are always kept.
+//! * All ancestors of a kept incremental backup are kept.
 
 mod calendar;
 mod policy;

@@ -1,4 +1,4 @@
-//! What the operator wants kept.
+//! The retention policy of a repository, and its duration format.
 
 use agent_core::units::Unit;
 use serde::{Deserialize, Serialize};
@@ -7,11 +7,11 @@ use std::str::FromStr;
 
 const DAY: i64 = 86_400_000;
 
-/// A length of time as people write it: `90min`, `24h`, `14d`, `8w`.
+/// A duration, written like `90min`, `24h`, `14d` or `8w`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Age {
-    /// Milliseconds, 0 to a hundred years.
+    /// Milliseconds, from 0 to 100 years.
     pub ms: i64,
 }
 
@@ -73,35 +73,36 @@ impl From<Age> for String {
     }
 }
 
-/// What is kept of one repository. A backup that any of these keeps is kept.
+/// The retention policy of one repository. A backup is kept if any rule keeps it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Policy {
-    /// So many full backups with their increments, and all WAL since the oldest of them: 1 to 10000.
+    /// Keeps this many full backups (1 to 10000), with their incremental backups and all WAL since the oldest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<u32>,
-    /// Every moment of so long ago until now can be restored.
+    /// Keeps every point in time within this period restorable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub within: Option<Age>,
-    /// The newest backup of each of so many days that have one, in UTC, with just the WAL that it needs itself.
+    /// Keeps the newest backup of each of the last this many UTC days that have one, with only the WAL that it needs to
+    /// become consistent.
     #[serde(default)]
     pub daily: u32,
-    /// Likewise of weeks that begin on Monday,
+    /// Like `daily`, for weeks beginning on Monday.
     #[serde(default)]
     pub weekly: u32,
-    /// of months,
+    /// Like `daily`, for months.
     #[serde(default)]
     pub monthly: u32,
-    /// and of years.
+    /// Like `daily`, for years.
     #[serde(default)]
     pub yearly: u32,
-    /// How long what is to go is marked before it goes. Default 24h.
+    /// The delay between marking an expired object and deleting it. The default is 24h.
     #[serde(default = "grace")]
     pub grace: Age,
-    /// How long it lies there: what differed or was damaged, and WAL beyond a fork. Default 90d.
+    /// How long quarantined objects and diverged WAL are kept. The default is 90d.
     #[serde(default = "aside")]
     pub aside: Age,
-    /// How long it is kept what a drill found, after its backup is gone. Default 365d, since the drill.
+    /// How long after a drill its result is kept, if its backup is gone. The default is 365d.
     #[serde(default = "evidence")]
     pub evidence: Age,
 }
@@ -119,7 +120,7 @@ fn evidence() -> Age {
 }
 
 impl Default for Policy {
-    /// Keeps nothing by itself.
+    /// Returns a policy without any rule, which is not valid until one is set.
     fn default() -> Policy {
         Policy {
             last: None,
@@ -136,10 +137,10 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// What is wrong with it, if anything is.
+    /// Validates the policy.
     ///
     /// # Errors
-    /// The first thing that is wrong, with what is allowed.
+    /// Describes the first invalid setting and its allowed values.
     pub fn check(&self) -> Result<(), String> {
         let calendar = [self.daily, self.weekly, self.monthly, self.yearly];
         if self.last.is_none() && self.within.is_none() && calendar.iter().all(|count| *count == 0) {

@@ -1,4 +1,4 @@
-//! One situation, one verdict.
+//! Tests of retention decisions, one scenario each.
 
 use super::*;
 use crate::catalogue::Catalogue;
@@ -11,7 +11,7 @@ use agent_core::pg::TimelineId;
 const HOUR: i64 = 3_600_000;
 const DAY: u64 = 24;
 
-/// A segment is written in each hour and stored at its end.
+/// Sets times and sizes as if one segment were written per hour and archived at its end.
 pub(super) fn written(mut inventory: Inventory) -> Inventory {
     for (timeline, numbers) in &inventory.segments {
         for number in numbers {
@@ -23,7 +23,7 @@ pub(super) fn written(mut inventory: Inventory) -> Inventory {
     inventory
 }
 
-/// Taken in the middle of an hour; needs the segment of that hour and no other.
+/// Returns a backup that was taken in the middle of `hour` and needs only that hour's segment.
 pub(super) fn backup(id: &str, timeline: u32, hour: u64) -> Catalogue {
     let ended = i64::try_from(hour).expect("an hour") * HOUR + HOUR / 2;
     let mut made = entry(id, timeline, hour * MIB + 40, hour * MIB + 400, ended);
@@ -59,7 +59,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// WAL of `hours` hours on one timeline.
+    /// Returns a fixture with `hours` hours of WAL on one timeline.
     fn new(hours: u64, backups: Vec<Catalogue>) -> Scene {
         Scene {
             backups,
@@ -86,7 +86,7 @@ impl Scene {
         )
     }
 
-    /// The names of what is kept, and the WAL that goes as timeline, first and last.
+    /// Returns the IDs of the kept backups, and the expired WAL as timeline, first and last segment.
     fn outcome(&self, policy: &Policy) -> (String, Vec<(u32, u64, u64)>) {
         let verdict = self.decide(policy);
         let kept: Vec<&str> = verdict.kept.iter().map(|kept| kept.backup.as_str()).collect();
@@ -114,7 +114,7 @@ fn within(text: &str) -> Policy {
     }
 }
 
-/// A backup each day from hour 10 on, `b0` to `b6`.
+/// Returns a fixture with daily backups `b0` to `b6`, starting at hour 10.
 fn week() -> Scene {
     let backups = (0..7).map(|day| backup(&format!("b{day}"), 1, day * DAY + 10));
     Scene::new(7 * DAY, backups.collect())
@@ -160,7 +160,7 @@ fn a_clock_that_is_wrong_does_not_take_everything() {
 fn the_calendar_keeps_one_of_each_with_only_its_own_wal() {
     let backups = (0..60).map(|day| backup(&format!("d{day:02}"), 1, day * DAY + 1));
     let scene = Scene::new(60 * DAY, backups.collect());
-    // 1970-01-01 is a Thursday: Mondays are the days 4, 11, 18, 25, 32, 39, 46 and 53; months begin on 0 and 31.
+    // 1970-01-01 is a Thursday, so days 4, 11, 18, 25, 32, 39, 46 and 53 are Mondays. Months begin on days 0 and 31.
     let policy = Policy {
         daily: 3,
         weekly: 3,
@@ -268,7 +268,7 @@ fn a_chain_counts_once_and_stays_whole() {
     let scene = Scene::new(70, backups.clone());
     assert_eq!(scene.outcome(&last(1)), ("f2 i3 i4".to_owned(), vec![(1, 0, 39)]));
     assert_eq!(scene.outcome(&last(2)).0, "f1 i1 i2 f2 i3 i4");
-    // Of hour 70, 35 hours back is hour 35: i2 begins the window, and needs what it is an increment of.
+    // At hour 70, a 35-hour window starts at hour 35. It is restored from i2, which needs its ancestors.
     let (kept, wal) = scene.outcome(&within("35h"));
     assert_eq!(kept, "f1 i1 i2 f2 i3 i4");
     assert_eq!(wal, [(1, 0, 9), (1, 11, 19), (1, 21, 29)]);
@@ -277,7 +277,7 @@ fn a_chain_counts_once_and_stays_whole() {
     assert_eq!(pinned.outcome(&last(1)).0, "f1 i1 f2 i3 i4");
     let mut broken = Scene::new(70, backups);
     broken.backups.remove(3);
-    // i3 and i4 can not be restored: what counts is what can.
+    // i3 and i4 have lost their parent. Only restorable backups count.
     assert_eq!(broken.outcome(&last(1)).0, "f1 i1 i2");
 }
 
@@ -294,20 +294,21 @@ fn the_calendar_prefers_full_backups() {
         daily: 2,
         ..Policy::default()
     };
-    // The newest of all stays whatever it is.
+    // The newest backup is always kept, even if it is incremental.
     assert_eq!(scene.outcome(&daily).0, "f1 f2 i2");
 }
 
 #[test]
 fn a_line_that_the_cluster_has_left_is_judged_by_time_and_not_by_number() {
-    // A recovery to hour 20 of timeline 1 began timeline 3; timeline 2 was a failover in hour 40 that was undone by it.
+    // A failover at hour 40 began timeline 2. A recovery to hour 20 of timeline 1 then abandoned it, and began timeline
+    // 3.
     let second: &[(u32, u64)] = &[(1, 40 * MIB + 5)];
     let third: &[(u32, u64)] = &[(1, 20 * MIB + 5)];
     let mut inventory = written(made_of(
         &[(1, 0..=39), (2, 40..=59), (3, 20..=29)],
         &[(2, second), (3, third)],
     ));
-    // What was written on timeline 3 was written after the rest.
+    // Timeline 3 was written after the others.
     for number in 20..=29 {
         inventory
             .written_ms
@@ -319,10 +320,10 @@ fn a_line_that_the_cluster_has_left_is_judged_by_time_and_not_by_number() {
     );
     scene.inventory = inventory;
     scene.now_hour = 91;
-    // Nothing newer is on the cluster's line than a, and from it alone hour 25 of timeline 3 can be restored.
+    // Backup a is the newest in the current timeline history, and the only one that can restore hour 25 of timeline 3.
     let (kept, wal) = scene.outcome(&last(1));
     assert_eq!((kept.as_str(), wal), ("a b c", vec![(1, 0, 9)]));
-    // A backup of timeline 3 takes the place of all of them.
+    // A backup on timeline 3 supersedes all the others.
     scene.backups.push(Catalogue {
         ended_ms: 86 * HOUR + HOUR / 2,
         begun_ms: 86 * HOUR,
@@ -331,7 +332,7 @@ fn a_line_that_the_cluster_has_left_is_judged_by_time_and_not_by_number() {
     let (kept, wal) = scene.outcome(&last(1));
     assert_eq!(kept, "d");
     assert_eq!(wal, [(1, 0, 39), (2, 40, 59), (3, 20, 24)]);
-    // A time within which timeline 2 was written to keeps what restores it.
+    // A `within` period in which timeline 2 was active keeps the backup that restores it.
     let (kept, _) = scene.outcome(&within("40h"));
     assert_eq!(kept, "a c d", "a begins timeline 3, c timeline 2");
 }
@@ -357,7 +358,7 @@ fn a_new_line_whose_history_is_not_there_yet_is_left_alone() {
     let segments = [(1, 0..=100), (2, 90..=167)];
     scene.inventory = written(made_of(&segments, &[]));
     scene.backups.truncate(4);
-    // From which of them the new line goes on is not known, so all of them may be needed.
+    // The new timeline's fork position is unknown, so any of the backups may be needed.
     let (kept, wal) = scene.outcome(&last(1));
     assert_eq!((kept.as_str(), wal), ("b0 b1 b2 b3", vec![(1, 0, 9)]));
     let (kept, wal) = scene.outcome(&within("1d"));
@@ -395,7 +396,7 @@ fn without_a_complete_backup_nothing_goes() {
 #[test]
 fn wal_that_was_stored_after_the_window_began_stays() {
     let mut scene = week();
-    // A standby brought an old segment late.
+    // A standby archived an old segment late.
     scene.inventory.written_ms.insert((TimelineId(1), 3), 160 * HOUR);
     let (_, wal) = scene.outcome(&last(1));
     assert_eq!(wal, [(1, 0, 2), (1, 4, 153)]);

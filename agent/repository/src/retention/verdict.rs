@@ -1,4 +1,4 @@
-//! Which backups go by a policy, and which WAL nobody needs then.
+//! Selects the backups that a policy expires, and the WAL that no remaining backup needs.
 
 use super::calendar::Stretch;
 use super::policy::Policy;
@@ -9,70 +9,70 @@ use agent_core::pg::TimelineId;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// For how long a backup whose WAL is missing is waited for.
+/// How long a backup is kept while waiting for its missing WAL.
 const YOUNG_MS: i64 = 2 * 86_400_000;
 
-/// All that a verdict may look at.
+/// The repository state that a retention decision is based on.
 #[derive(Debug, Clone, Copy)]
 pub struct Facts<'a> {
-    /// Oldest first.
+    /// The finished backups, oldest first.
     pub backups: &'a [Catalogue],
     /// The intact backups of the clusters that replaced this one by major upgrades. They count as newer backups.
     pub successors: &'a [Catalogue],
     pub inventory: &'a Inventory,
     pub pins: &'a [Pin],
     pub proofs: &'a [Proof],
-    /// Backups that somebody is at: their claim stands.
+    /// The IDs of backups that are in progress.
     pub busy: &'a [String],
-    /// The wall clock, ms since 1970.
+    /// The current Unix time in milliseconds.
     pub now_ms: i64,
 }
 
-/// Why a backup is kept.
+/// A reason to keep a backup.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Reason {
-    /// It is among the newest.
+    /// The backup belongs to one of the `last` newest chains.
     Last,
-    /// It ended within the time of which every moment is kept.
+    /// The backup ended within the `within` period.
     Within,
-    /// Moments at the beginning of that time are restored from it.
+    /// The start of the `within` period is restored from this backup.
     BeginsWindow,
     Daily,
     Weekly,
     Monthly,
     Yearly,
-    /// Until ms since 1970; without an end where there is none.
+    /// Pinned until this Unix time in milliseconds, or indefinitely.
     Pinned(Option<i64>),
     /// A legal hold.
     Held,
-    /// Nothing newer is complete and free of damaged pages.
+    /// No newer backup is complete and free of damaged pages.
     Newest,
-    /// Nothing newer was proven by a restore.
+    /// No newer backup has passed a restore drill.
     NewestProven,
-    /// It lacks WAL, which may still come.
+    /// The backup lacks WAL that may still be archived.
     WaitingForWal,
-    /// Its making is under way: the cluster says so.
+    /// The cluster reports the backup as in progress.
     UnderWay,
-    /// The named backup is an increment of it.
+    /// The named incremental backup depends on this one.
     NeededBy(String),
 }
 
-/// A backup that stays.
+/// A backup that the policy keeps.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Kept {
     pub backup: String,
     pub reasons: Vec<Reason>,
 }
 
-/// A backup that goes.
+/// A backup that the policy expires.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Expired {
     pub backup: String,
     pub stored_bytes: u64,
 }
 
-/// WAL that goes.
+/// A range of WAL that is no longer needed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Doomed {
     #[serde(flatten)]
@@ -80,12 +80,12 @@ pub struct Doomed {
     pub stored_bytes: u64,
 }
 
-/// What stays and what goes.
+/// The backups and WAL to keep and to expire.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Verdict {
     /// Oldest first.
     pub kept: Vec<Kept>,
-    /// Oldest first; what is an increment comes after what it is an increment of.
+    /// Oldest first, so each incremental backup follows its parent.
     pub expired: Vec<Expired>,
     pub wal: Vec<Doomed>,
     /// The WAL that the kept backups need.
@@ -93,7 +93,7 @@ pub struct Verdict {
     pub(crate) needed: Vec<Span>,
 }
 
-/// Judges.
+/// Applies `policy` to the state of an incarnation.
 #[must_use]
 pub fn decide(policy: &Policy, facts: &Facts<'_>) -> Verdict {
     let whole = complete(facts.backups, facts.inventory);
@@ -141,10 +141,11 @@ pub fn decide(policy: &Policy, facts: &Facts<'_>) -> Verdict {
     verdict
 }
 
+/// Collects the reasons to keep each backup.
 struct Docket<'a> {
     facts: &'a Facts<'a>,
     reasons: BTreeMap<String, BTreeSet<Reason>>,
-    /// The timeline that the cluster was on last.
+    /// The cluster's most recently used timeline.
     current: Option<TimelineId>,
     /// The backups that can be restored, oldest first.
     whole: Vec<&'a Catalogue>,
@@ -160,7 +161,8 @@ impl Docket<'_> {
             .is_some_and(|current| entry.reaches(self.facts.inventory, current))
     }
 
-    /// Whatever the policy says: the newest on the cluster's line, the newest of all, and the newest that was restored once.
+    /// Keeps these regardless of the policy: the newest backup overall, the newest in the current timeline history, the
+    /// newest there without damaged pages, and the newest that passed a drill.
     fn keep_newest(&mut self) {
         let newest = self.whole.last().map(|entry| entry.id.clone());
         let on_line = self.newest(|entry| self.on_current_line(entry));
@@ -185,7 +187,8 @@ impl Docket<'_> {
         newest.map(|entry| entry.id.clone())
     }
 
-    /// A chain counts as one. What lies on a line that the cluster has left stays until so many newer ones are on its own.
+    /// Applies `last`, counting each chain once. A backup on an abandoned timeline is kept until the current history
+    /// has that many newer ones.
     fn keep_last(&mut self, policy: &Policy) {
         let Some(last) = policy.last else { return };
         let fulls = self.whole.iter().filter(|entry| entry.parent.is_none());
@@ -236,7 +239,8 @@ impl Docket<'_> {
         if self.facts.successors.iter().any(|entry| entry.ended_ms <= begin) {
             return;
         }
-        // Moments before the first backup inside are restored from the one before, on each line that was written to then.
+        // The start of the period is restored from the last backup before it. Keep that backup for each timeline that
+        // was active in the period.
         let inventory = self.facts.inventory;
         let written = |timeline: TimelineId| {
             let of = inventory.written_ms.range((timeline, 0)..=(timeline, u64::MAX));
@@ -251,8 +255,8 @@ impl Docket<'_> {
         }
     }
 
-    /// The newest of each of the last `count` stretches of the calendar that have one; a full one before an increment, and
-    /// one on the cluster's line before one on another.
+    /// Keeps one backup in each of the last `count` calendar periods that have any. Prefers the current timeline
+    /// history, then full backups, then the newest.
     fn keep_one_of_each(&mut self, stretch: Stretch, count: u32, reason: &Reason) {
         let mut best: BTreeMap<i64, &Catalogue> = BTreeMap::new();
         let better = |one: &Catalogue, other: &Catalogue| {
@@ -295,7 +299,7 @@ impl Docket<'_> {
         }
     }
 
-    /// A backup without all of its WAL is of no use, unless that comes yet.
+    /// Keeps incomplete backups whose missing WAL may still be archived.
     fn keep_young(&mut self) {
         let since = self.facts.now_ms.saturating_sub(YOUNG_MS);
         let newest = self.whole.last().map(|entry| entry.ended_ms);
@@ -320,7 +324,7 @@ impl Docket<'_> {
     fn keep_chains(&mut self) {
         let kept: Vec<String> = self.reasons.keys().cloned().collect();
         for id in kept {
-            // With a link missing it is whatever is still there of it.
+            // If a chain is broken, keep the ancestors that remain.
             let mut wanted = self.parent_of(&id);
             let mut steps = 0;
             while let Some(parent) = wanted.filter(|_| steps <= self.facts.backups.len()) {
@@ -338,8 +342,9 @@ impl Docket<'_> {
         entry.parent.clone()
     }
 
-    /// Segments that no kept backup needs, and that were stored before the oldest one began from which all moments are kept:
-    /// what came later may belong to a line whose history is not there yet. Also returns the needed spans.
+    /// Returns the expired WAL and the needed ranges. A segment expires if no kept backup needs it, and it was archived
+    /// before the oldest backup that starts a restore window began. Later segments may belong to a timeline whose
+    /// history file has not arrived yet.
     fn wal_that_goes(&self) -> (Vec<Doomed>, Vec<Span>) {
         let inventory = self.facts.inventory;
         let kept = |entry: &&Catalogue| self.reasons.contains_key(&entry.id);
@@ -367,7 +372,7 @@ impl Docket<'_> {
                 }
             }
         }
-        // Without a backup that can be restored nothing is known to be of no use.
+        // Without a restorable backup, no WAL is known to be unneeded.
         let superseded = (!self.facts.successors.is_empty()).then_some(i64::MAX);
         let Some(horizon) = horizon.or(superseded) else {
             return (Vec::new(), needed);

@@ -1,30 +1,29 @@
-//! From when to when a restore can go.
+//! Computes restore windows: the time ranges to which point-in-time recovery is possible.
 
 use crate::catalogue::{Catalogue, complete};
 use crate::inventory::Inventory;
 use agent_core::pg::{Lsn, TimelineId};
 use serde::Serialize;
 
-/// A stretch of time every moment of which can be restored, on one line of history.
+/// A time range in one timeline history, every point of which can be restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Window {
-    /// The timeline that it ends on.
+    /// The timeline on which the window ends.
     pub timeline: TimelineId,
-    /// The end of the backup that it begins with, ms since 1970.
+    /// The end of the window's first backup, in Unix milliseconds.
     pub from_ms: i64,
     pub from_lsn: Lsn,
-    /// The last segment.
+    /// The name of the last segment.
     pub to: String,
-    /// When that was archived, ms since 1970: what was committed just before is in it.
+    /// When the last segment was archived, in Unix milliseconds. Commits until shortly before then are restorable.
     pub to_ms: Option<i64>,
-    /// The backups in it.
+    /// The IDs of the backups in the window.
     pub backups: Vec<String>,
     #[serde(skip)]
     reach: u64,
 }
 
-/// The windows that these backups and this WAL give, by line and time. A backup all of whose later WAL is gone is a window of
-/// its own.
+/// Returns the restore windows, sorted by start time. A backup whose later WAL has been deleted forms its own window.
 #[must_use]
 pub fn windows(backups: &[Catalogue], inventory: &Inventory) -> Vec<Window> {
     let whole = complete(backups, inventory);
@@ -38,7 +37,7 @@ pub fn windows(backups: &[Catalogue], inventory: &Inventory) -> Vec<Window> {
             let Some(reach) = spans.and_then(|spans| inventory.reach(&spans)) else {
                 continue;
             };
-            // What ends on an earlier timeline is shown there; what goes on along a later one is shown with that.
+            // Report each window only under the timeline on which it ends.
             if reach.0 != *timeline || goes_on(entry, inventory, *timeline, reach.1) {
                 continue;
             }
@@ -61,7 +60,8 @@ pub fn windows(backups: &[Catalogue], inventory: &Inventory) -> Vec<Window> {
     found
 }
 
-/// Whether all of `timeline` up to segment `reach` is but the beginning of a later timeline's line.
+/// Returns whether recovery from `entry` can replay `timeline` through segment `reach` and continue on a later
+/// timeline.
 fn goes_on(entry: &Catalogue, inventory: &Inventory, timeline: TimelineId, reach: u64) -> bool {
     let later = inventory.histories.keys().filter(|later| **later != timeline);
     later

@@ -1,4 +1,4 @@
-//! Repositories that are damaged in every way, looked at and mended.
+//! Tests verification and repair against every kind of damage.
 
 use super::*;
 use crate::adoption::adopt;
@@ -40,7 +40,7 @@ struct Rig {
 }
 
 impl Rig {
-    /// Two repositories with one backup and WAL from 3 to 8, the second of them encrypted.
+    /// Creates two repositories with one backup and segments 3 to 8. The second is encrypted.
     async fn new() -> Rig {
         let folder = tempfile::tempdir().expect("a folder");
         let mut configs = Vec::new();
@@ -165,7 +165,7 @@ async fn a_repository_that_is_whole_has_no_findings() {
         let one = verify(&opened, &line(), None, Some("b1"), |_, _| {})
             .await
             .expect("is read");
-        // Two parts with their indexes, entry, manifest, file list, and the segments 4 and 5.
+        // Two parts with their indexes, the metadata, the manifest, the file list, and segments 4 and 5.
         assert_eq!((one.objects, shown(&one)), (9, vec![]));
         assert!(
             verify(&opened, &line(), None, Some("b2"), |_, _| {})
@@ -210,7 +210,7 @@ async fn every_kind_of_damage_is_found_and_mended_from_the_other_repository() {
                 );
                 assert_eq!(shown(&rig.verify(repository).await), [], "{what} of {key}");
             }
-            // Gone altogether. That an entry is gone nobody can tell: then there is no such backup.
+            // Now delete the object. Lost metadata is undetectable: the backup simply no longer exists.
             if key.ends_with("/backup") || key.ends_with("/manifest") {
                 continue;
             }
@@ -226,7 +226,8 @@ async fn every_kind_of_damage_is_found_and_mended_from_the_other_repository() {
 #[tokio::test]
 async fn what_differs_in_two_repositories_is_not_mended() {
     let rig = Rig::new().await;
-    // The other repository has another content under that name, and our header still says what ours was.
+    // The other repository has different content under that name, and the damaged object's header still has the
+    // original hash.
     let other = Segment::numbered(TimelineId(1), 5, MIB);
     let content = page_header::tests::segment_file(other, 77, 1);
     fs::remove_file(rig.path(1, &segment_key(5))).expect("is there");
@@ -255,7 +256,7 @@ async fn an_exchanged_segment_a_hole_and_an_unsound_archive_are_found() {
     let rig = Rig::new().await;
     fs::copy(rig.path(0, &segment_key(3)), rig.path(0, &segment_key(6))).expect("is copied");
     fs::remove_file(rig.path(0, &segment_key(7))).expect("is there");
-    // Its files are not those of its manifest, and it was written like that.
+    // This backup's files did not match its manifest even when it was written.
     rig.back_up("b2", b"16\n").await;
     let mut verified = rig.verify(0).await;
     let mut expected = [
@@ -286,7 +287,7 @@ async fn without_its_data_key_everything_is_unreadable_and_mended_with_a_new_one
             .iter()
             .all(|finding| finding.wrong == Wrong::Unreadable)
     );
-    // Six segments; the entry first, without which the parts cannot be told.
+    // The first pass repairs six segments and the metadata, which is needed to check the parts.
     let first = rig.mend(1, &mut verified.findings).await;
     assert!(first >= 7, "{first}");
     let mut again = rig.verify(1).await;
@@ -315,7 +316,7 @@ async fn what_a_deletion_that_broke_off_has_left_is_no_damage() {
         let found = shown(&rig.verify(1).await);
         assert!(
             found.contains(&(entry.clone(), Wrong::Unreadable)),
-            "{found:?}: nobody deletes it"
+            "{found:?}: the metadata still exists"
         );
         fs::remove_file(rig.path(1, &entry)).expect("is there");
         assert_eq!(shown(&rig.verify(1).await), [], "{id}");
@@ -336,7 +337,7 @@ async fn a_repository_is_surveyed_adopted_and_given_a_new_key() {
     let ours = Secret::parse(&"0f".repeat(32)).expect("a key");
     assert_eq!(far.lines[0].keys, BTreeMap::from([(ours.id(), 2)]));
 
-    // Its marker is lost.
+    // Adopt the repository after its marker is lost.
     let id = rig.repositories[0].id().to_owned();
     assert_eq!(
         adopt(&rig.configs[0], None).await.expect("is one"),
@@ -359,7 +360,7 @@ async fn a_repository_is_surveyed_adopted_and_given_a_new_key() {
     let nothing = adopt(&RepositoryConfig::directory("empty", empty), None).await;
     assert!(nothing.is_err(), "an empty mount point is no lost repository");
 
-    // The operator's key is changed.
+    // Change the repository key.
     let mut renewed = rig.configs[1].clone();
     let file = rig.folder.path().join("new key");
     fs::write(&file, "1f".repeat(32)).expect("a key");
@@ -392,7 +393,7 @@ async fn expiry_takes_the_data_keys_of_what_goes_and_no_others() {
         grace: Age { ms: 0 },
         ..Policy::default()
     };
-    // All of them ended at the same moment: the last by name stays.
+    // All three ended at the same time, so `last` keeps them all, and a calendar rule keeps the last by ID.
     let done = expire(&opened, &line(), &policy, i64::MAX / 2, &[], false)
         .await
         .expect("runs");
@@ -437,7 +438,7 @@ async fn a_backup_whose_writer_died_between_the_repositories_is_taken_up() {
             .expect("lists"),
         [entry]
     );
-    // Retention is at it.
+    // Retention has begun to delete the backup.
     lose(line().backup(id));
     rig.repositories[1]
         .create_json(line().sweep(id), crate::Kind::Mark, id, &())
@@ -478,7 +479,7 @@ async fn one_damaged_entry_keeps_nobody_from_the_other_backups_and_nothing_is_de
             damaged.len() == 1 && damaged[0].to_string().contains("b1"),
             "{damaged:?}"
         );
-        // What is left of it would look like what a backup that was broken off has left.
+        // Expiry must fail, because the backup's parts would look like the leftovers of an abandoned one.
         let policy = Policy {
             last: Some(1),
             grace: Age { ms: 0 },

@@ -1,10 +1,10 @@
-//! Whether the files in a base backup's archive are those that the server's manifest lists.
+//! Checks the files in a base backup's archive against PostgreSQL's backup manifest.
 
 use crate::tar::Entry;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
-/// Files as they go by.
+/// Collects the size and checksum of each file as the archive is parsed.
 #[derive(Debug, Default)]
 pub(super) struct Files {
     manifest: Vec<u8>,
@@ -23,7 +23,7 @@ struct Manifest {
 struct Listed {
     #[serde(rename = "Path")]
     path: Option<String>,
-    /// Hexadecimal, where the name is no text.
+    /// The path in hexadecimal, if it is not valid UTF-8.
     #[serde(rename = "Encoded-Path")]
     encoded: Option<String>,
     #[serde(rename = "Size")]
@@ -52,12 +52,12 @@ impl Files {
         self.found.insert(entry.path.clone(), (self.length, self.sum));
     }
 
-    /// BLAKE3 of the manifest.
+    /// Returns the BLAKE3 hash of the manifest.
     pub(super) fn manifest_hash(&self) -> String {
         crate::envelope::hash(&self.manifest)
     }
 
-    /// What differs from the manifest; empty if nothing does.
+    /// Describes each difference from the manifest.
     pub(super) fn differences(&self) -> Vec<String> {
         let manifest: Manifest = match serde_json::from_slice(&self.manifest) {
             Ok(manifest) => manifest,
@@ -65,7 +65,7 @@ impl Files {
         };
         let mut differences = Vec::new();
         for listed in &manifest.files {
-            // A name that is no text is no name of a relation's file; its content is under the archive's hash.
+            // A path that is not UTF-8 is not a relation file. The archive's hash still covers its content.
             let Some(path) = &listed.path else {
                 debug_assert!(listed.encoded.is_some());
                 continue;
@@ -80,7 +80,7 @@ impl Files {
                     listed.bytes
                 ));
             } else if listed.algorithm.as_deref() == Some("CRC32C") {
-                // The server prints its bytes as they lie in memory.
+                // PostgreSQL prints the checksum's bytes in memory order.
                 let ours: String = sum
                     .to_le_bytes()
                     .iter()

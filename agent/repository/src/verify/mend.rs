@@ -1,4 +1,4 @@
-//! Replacing damaged objects by what another repository has.
+//! Repairs damaged or missing objects with copies from another repository.
 
 use super::{Finding, Wrong};
 use crate::catalogue::Catalogue;
@@ -13,10 +13,11 @@ use crate::wal_name::Segment;
 use agent_core::pg::SystemId;
 use std::collections::BTreeMap;
 
-/// Mends what can be mended of `findings`, and notes from where. What is damaged is kept in `quarantine/verify`.
+/// Repairs as many of `findings` as possible, and records the source repository in each. Damaged objects are saved in
+/// `quarantine/verify`. Returns the number repaired.
 ///
 /// # Errors
-/// The repository that is to be mended does not take it.
+/// Fails if `repository` rejects a write.
 pub async fn mend(
     repository: &Repository,
     line: &Line,
@@ -44,7 +45,7 @@ pub async fn mend(
             }
             let writer = writer_for(repository, line, kind.data_key(), &mut writers).await?;
             if finding.wrong == Wrong::Missing {
-                // Somebody may have brought it meanwhile.
+                // Do not overwrite: another writer may have created the object meanwhile.
                 let (key, name) = (finding.key.clone(), header.name.clone());
                 writer
                     .create(key, header.kind, &name, header.about, content)
@@ -59,7 +60,7 @@ pub async fn mend(
                     .put_in_place(&finding.key, header.kind, &header.name, header.about, content)
                     .await?;
             }
-            // What is there now is what was meant to be.
+            // Read the object back to verify it.
             writer.read(&finding.key).await?;
             finding.mended_from = Some(source.name().to_owned());
             mended += 1;
@@ -84,11 +85,11 @@ pub(super) async fn writer_for(
     Ok(writer)
 }
 
-/// Mends one segment that whoever fetched it found damaged or missing; whether it was mended. One that is only not there yet,
-/// at the end of the archive, or that retention has deleted, is let be.
+/// Repairs one segment that a fetch found damaged or missing, and returns whether it was repaired. Ignores a segment
+/// that is past the end of the archive or was deleted by retention.
 ///
 /// # Errors
-/// The repository does not answer, or does not take it.
+/// Fails if `repository` is unavailable or rejects a write.
 pub async fn mend_segment(
     repository: &Repository,
     line: &Line,
@@ -121,14 +122,14 @@ pub async fn mend_segment(
         .map(|mended| mended > 0)
 }
 
-/// What two repositories have in common.
+/// A kind of object that has the same content in every repository.
 enum Common<'a> {
     Wal,
     OfBackup(&'a str),
 }
 
 impl Common<'_> {
-    /// Of what the data key is that it is encrypted with.
+    /// Returns the name prefix of the data key that encrypts this object.
     fn data_key(&self) -> &str {
         match self {
             Common::Wal => "wal",
@@ -137,7 +138,8 @@ impl Common<'_> {
     }
 }
 
-/// `None` for what each repository has of its own: keys, marks, quarantine.
+/// Classifies an object. Returns `None` for those that are specific to a repository, such as keys, markers and
+/// quarantine.
 fn kind_of<'a>(line: &Line, key: &'a str) -> Option<Common<'a>> {
     let below = key.strip_prefix(&format!("{line}/"))?;
     let mut words = below.split('/');
@@ -148,10 +150,10 @@ fn kind_of<'a>(line: &Line, key: &'a str) -> Option<Common<'a>> {
     }
 }
 
-/// Whether another repository's object is what should be here.
+/// Returns whether another repository's object is the right content for `key`.
 async fn fits(repository: &Repository, line: &Line, key: &str, header: &Header, content: &[u8]) -> bool {
     let name = super::name_of(key);
-    // A header that is whole says which content it was.
+    // If the damaged object's header is intact, it identifies the original content.
     if let Ok(Some(object)) = repository.store.get(key).await
         && let Ok((ours, _)) = envelope::header(&object)
         && ours.name == header.name
@@ -172,7 +174,7 @@ async fn fits(repository: &Repository, line: &Line, key: &str, header: &Header, 
         }
         Kind::History => header.name == name,
         Kind::Part => {
-            // Two backups never have the same id; that these two are the same one, the catalogue says.
+            // Backup IDs are unique, and this repository's metadata has the hash that the part must have.
             let Some(Common::OfBackup(id)) = kind_of(line, key) else {
                 return false;
             };
@@ -185,7 +187,7 @@ async fn fits(repository: &Repository, line: &Line, key: &str, header: &Header, 
             })
         }
         Kind::Backup | Kind::Manifest => true,
-        // Each repository has its own.
+        // The other kinds are specific to each repository.
         _ => false,
     }
 }

@@ -34,23 +34,24 @@ use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// A part of what there is, another one in each round.
+/// Selects a different fraction of the objects in each round.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Share {
-    /// More than 0, at most 1.
+    /// Greater than 0 and at most 1.
     pub part: f64,
-    /// The round's number; the day's is a good one.
+    /// The round number, typically the number of the day.
     pub round: u64,
 }
 
 impl Share {
-    /// Whether an object is among it: the rounds follow each other around the circle of all names.
+    /// Returns whether this round includes an object. Keys are hashed onto a circle, and consecutive rounds cover
+    /// consecutive arcs.
     fn has(self, key: &str) -> bool {
         let hash = blake3::hash(key.as_bytes());
         let mut number = [0; 4];
         number.copy_from_slice(&hash.as_bytes()[..4]);
         let place = f64::from(u32::from_le_bytes(number)) / (f64::from(u32::MAX) + 1.0);
-        // Rounds of a day fit into 32 bits for eleven million years.
+        // Daily rounds fit into 32 bits for eleven million years.
         let round = f64::from(u32::try_from(self.round % u64::from(u32::MAX)).unwrap_or(0));
         let begin = (round * self.part).fract();
         let distance = (place - begin).rem_euclid(1.0);
@@ -58,19 +59,19 @@ impl Share {
     }
 }
 
-/// What is wrong.
+/// The kind of defect that verification has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Wrong {
-    /// It is not what was written.
+    /// The object differs from what was written.
     Damaged,
-    /// It should be there.
+    /// The object should exist but does not.
     Missing,
-    /// It holds something else than its name says.
+    /// The object's content does not match its name.
     Misnamed,
-    /// It was written as it is, and what was written is no whole copy of a server.
+    /// The object is stored as written, but is not a valid, complete copy of the server's data.
     Unsound,
-    /// It could not be read: no key, or the store did not give it.
+    /// The object could not be read, because of a missing key or a store error.
     Unreadable,
     /// The object is intact, but can be read without the key of an encrypted repository.
     Unencrypted,
@@ -89,42 +90,42 @@ impl fmt::Display for Wrong {
     }
 }
 
-/// Something that is wrong.
+/// A defect in one object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
     pub key: String,
     pub wrong: Wrong,
     pub why: String,
-    /// The repository that it was mended from.
+    /// The repository that the object was repaired from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mended_from: Option<String>,
 }
 
-/// What came of it.
+/// The result of a verification.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Verified {
-    /// What was read.
+    /// The number of objects read.
     pub objects: u64,
     pub stored_bytes: u64,
-    /// What there is in all.
+    /// The number of objects in the incarnation.
     pub all_objects: u64,
     pub all_stored_bytes: u64,
-    /// Backups whose archive was taken apart.
+    /// The number of backups whose archive was parsed.
     pub backups: u64,
-    /// Of these, tablespaces outside of the data directory.
+    /// The number of external tablespaces in those backups.
     pub tablespaces: u64,
-    /// Of these, pages of relations with the right checksum.
+    /// The number of relation pages with a valid checksum in those backups.
     pub pages: u64,
     pub findings: Vec<Finding>,
     /// Intact backups that may still restore wrong rows.
     pub warnings: Vec<String>,
 }
 
-/// Verifies one line of a repository, or a share of it, or one backup with its WAL. `progress` is told how many bytes were
-/// read, as they are stored, and how many there are to read.
+/// Verifies an incarnation, a sample of it, or one backup with its WAL. Calls `progress` with the stored bytes read so
+/// far and the total to read.
 ///
 /// # Errors
-/// The store does not list, or there is no such backup. What is wrong with objects is no error but a finding.
+/// Fails if the listing fails or the backup does not exist. Defective objects are reported as findings, not as errors.
 pub async fn verify(
     repository: &Repository,
     line: &Line,
@@ -137,7 +138,7 @@ pub async fn verify(
     let entries = entries(repository, line, &all, &mut found).await?;
     let there = match inventory(repository, line).await {
         Ok(there) => Some(there),
-        // Without its histories nothing can be said of holes.
+        // Gaps cannot be determined without the timeline histories.
         Err(Error::Damaged { key, why, .. }) => {
             found.add(&key, Wrong::Damaged, why);
             None
@@ -196,14 +197,14 @@ pub async fn verify(
             .filter_map(|(timeline, numbers)| Some((*timeline, *numbers.last()?)))
             .collect(),
     };
-    // A share has single parts; only of a whole archive the files can be told.
+    // A sample has only some parts, and files can be checked only in a complete archive.
     let whole: &[&Catalogue] = if share.is_none() { &wanted } else { &[] };
     let mut verified = reading.read(&chosen, whole).await;
     plaintext::find(repository, line, &chosen, &mut verified.findings).await?;
     Ok(verified)
 }
 
-/// One of each object: it may be found more than once.
+/// Collects at most one finding per object.
 #[derive(Debug, Default)]
 struct Findings {
     found: BTreeMap<String, Finding>,
@@ -253,7 +254,7 @@ async fn entries(
     Ok(entries)
 }
 
-/// Parts that the catalogue names and that are not there, and increments of what is not there.
+/// Reports missing objects that the metadata lists, and incremental backups with a missing ancestor.
 fn look_for_gaps(
     line: &Line,
     all: &[Listed],
@@ -302,7 +303,7 @@ fn look_for_holes(
     for (gap, entry) in spans.chain(holes.filter(|_| everywhere)) {
         for number in gap.first..=gap.last {
             if entry.is_none() && there.was_given_up(gap.timeline, number) {
-                // It was told loudly, and nobody has it.
+                // The discard was already reported, and no node has the segment.
                 continue;
             }
             let key = line.segment_key(&there.name_of(gap.timeline, number));

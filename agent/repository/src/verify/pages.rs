@@ -1,20 +1,20 @@
-//! Checksums of the pages of a base backup, as the server computes them.
+//! Verifies the data page checksums in a base backup.
 
 use crate::control_file::ControlCheck;
 use crate::tar::Entry;
 use agent_core::pg::Lsn;
 use agent_core::pg::page::{PAGE, PAGES_OF_FILE, first_page, is_intact};
 
-/// Where the control file says how large pages are and whether they have checksums; the same in every version from 13 to 18.
+/// The offsets of the page size and the checksum version in the control file. They are the same in PostgreSQL 13 to 18.
 const CONTROL_PAGE_SIZE: usize = 224;
 const CONTROL_CHECKSUMS: usize = 252;
-/// How many bad pages of one backup are named.
+/// The maximum number of bad pages listed per backup.
 const NAMED: usize = 20;
 
-/// Looks at the pages of an archive as they go by.
+/// Checks the pages of an archive as it is parsed.
 #[derive(Debug, Default)]
 pub(super) struct Pages {
-    /// Pages that were changed after this point may be torn; the WAL has them whole.
+    /// Pages changed after this LSN may be torn, and are restored from full-page images in WAL.
     begun: Lsn,
     page: Vec<u8>,
     next: u32,
@@ -24,14 +24,14 @@ pub(super) struct Pages {
     all_bad: u64,
 }
 
-/// What came of it.
+/// The result of checking a backup's pages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum PagesSay {
-    /// So many pages have the right checksum.
+    /// All checked pages are valid. Holds their number.
     Right(u64),
-    /// The server has none.
+    /// The server has no data checksums.
     NoChecksums,
-    /// These have a wrong one, and so many in all.
+    /// The first pages with an incorrect checksum, and the total number.
     Wrong(Vec<String>, u64),
 }
 
@@ -142,7 +142,7 @@ mod tests {
         control
     }
 
-    /// A page that was changed at `lsn`, with its checksum.
+    /// Returns a page with the given LSN and a valid checksum.
     fn page(number: u32, lsn: u32) -> Vec<u8> {
         let mut page: Vec<u8> = (0..PAGE).map(|at| (at % 251) as u8).collect();
         page[0..4].fill(0);
@@ -205,7 +205,7 @@ mod tests {
             let wrong = PagesSay::Wrong(vec!["page 1 of base/5/1259".to_owned()], 1);
             assert_eq!(of(&bad, 1), wrong);
             assert_eq!(of(&bad, 0), PagesSay::NoChecksums);
-            assert_eq!(of(&torn, 1), PagesSay::Right(0), "its WAL mends it");
+            assert_eq!(of(&torn, 1), PagesSay::Right(0), "WAL replay repairs a torn page");
             assert!(matches!(of(&exchanged, 1), PagesSay::Wrong(_, 2)));
         }
     }

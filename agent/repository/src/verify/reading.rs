@@ -1,4 +1,4 @@
-//! Reading objects, and taking the archives of base backups apart.
+//! Reads objects for verification, and parses the archives of base backups.
 
 use super::files::Files;
 use super::pages::{Pages, PagesSay};
@@ -19,20 +19,20 @@ use futures::StreamExt;
 use futures::future::OptionFuture;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Objects that are read at once.
+/// The number of objects read concurrently.
 const AT_ONCE: usize = 3;
-/// How many files of one backup are named.
+/// The maximum number of differing files listed per backup.
 const NAMED: usize = 20;
 
 pub(super) struct Reading<'a, P> {
     pub repository: &'a Repository,
     pub line: &'a Line,
-    /// Bytes that there are to read.
+    /// The total number of stored bytes to read.
     pub all: u64,
     pub progress: P,
     pub verified: Verified,
     pub found: Findings,
-    /// The last segment of a timeline is incomplete.
+    /// Used to recognize the last segment of a timeline, which is incomplete.
     pub histories: Vec<TimelineHistory>,
     /// The number of each timeline's last archived segment.
     pub last_segments: BTreeMap<TimelineId, u64>,
@@ -52,7 +52,7 @@ impl<P: FnMut(u64, u64)> Reading<'_, P> {
             .into_iter()
             .map(|listed| (listed.key.clone(), listed.bytes))
             .collect();
-        // Owned, so that whoever reads may do so in a task of its own.
+        // The keys are owned, so that the caller can run this future in a spawned task.
         let reads = single.into_iter().map(|(key, bytes)| async move {
             let looked = look(repository, line, &key).await;
             (key, bytes, looked)
@@ -161,7 +161,7 @@ impl<P: FnMut(u64, u64)> Reading<'_, P> {
                 )),
                 Err(error) => match wrong(repository, line, &key, error).await {
                     Some(wrong) => Err(wrong),
-                    // Found before, or deleted by retention meanwhile.
+                    // The part was already reported as missing, or retention has deleted it meanwhile.
                     None => {
                         gap = true;
                         continue;
@@ -232,7 +232,8 @@ impl<P: FnMut(u64, u64)> Reading<'_, P> {
     }
 }
 
-/// What an error says of an object; nothing if it was deleted meanwhile, or is what is left of something that is being deleted.
+/// Converts a read error into a defect. Returns `None` if the object was deleted meanwhile, or is a leftover of a
+/// deletion.
 pub(super) async fn wrong(
     repository: &Repository,
     line: &Line,
@@ -242,13 +243,13 @@ pub(super) async fn wrong(
     match error {
         Error::Missing { .. } => None,
         Error::Damaged { why, .. } => Some((Wrong::Damaged, why)),
-        // A data key may go before the last of what it opens, and whoever deletes may be killed in between.
+        // A deletion may remove a data key before the objects that it encrypts, and crash in between.
         Error::Key { .. } if is_left_over(repository, line, key).await => None,
         error => Some((Wrong::Unreadable, error.to_string())),
     }
 }
 
-/// Whether the backup or dump that an object belongs to has no entry (any more).
+/// Returns whether the backup or dump that an object belongs to has no metadata.
 async fn is_left_over(repository: &Repository, line: &Line, key: &str) -> bool {
     let id = |folder: &str| key.strip_prefix(folder)?.strip_prefix('/')?.split('/').next();
     let of_backup = id(&line.backups()).map(|id| line.backup(id));
@@ -259,7 +260,7 @@ async fn is_left_over(repository: &Repository, line: &Line, key: &str) -> bool {
     }
 }
 
-/// Returns the content if the object is a WAL segment.
+/// Reads and checks one object. Returns its content if it is a WAL segment.
 async fn look(
     repository: &Repository,
     line: &Line,
@@ -288,7 +289,7 @@ async fn look(
     Ok(None)
 }
 
-/// What goes by of an archive.
+/// Passes an archive's entries to the file, page and tablespace checks.
 struct Content {
     files: Files,
     pages: Pages,

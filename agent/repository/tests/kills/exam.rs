@@ -1,4 +1,4 @@
-//! What must be so whenever a process was killed.
+//! The invariants that must hold after every kill.
 
 use crate::life::{BACKUPS_KEPT, DUMPS_KEPT, key_of, secret};
 use crate::material::{Records, World, line, noted, segment_with, starts};
@@ -9,7 +9,7 @@ use repository::{
 use std::collections::BTreeSet;
 use std::fs;
 
-/// Looks at all that was left. With `deep`, reads everything and restores each backup.
+/// Checks the workspace after a kill. With `deep`, also reads every object and restores each backup.
 pub async fn examine(world: &World, records: Records, deep: bool, what: &str) {
     for number in 0..2 {
         let into = world.restored(number);
@@ -25,12 +25,12 @@ pub async fn examine(world: &World, records: Records, deep: bool, what: &str) {
         let changed = rekey(&world.far(key), &old, |_| {}).await;
         assert!(
             changed.is_ok(),
-            "{what}: a key opens nothing any more: {changed:?}"
+            "{what}: could not resume the rekey: {changed:?}"
         );
         world.note(&format!("rekeyed {key}"));
     }
     if noted::<String>(&notes, "far").is_empty() {
-        // It was killed before it had opened both; the next one opens them.
+        // The worker was killed before it had opened both repositories. The next one opens them.
         return;
     }
     for config in [world.near(), world.far(key)] {
@@ -45,7 +45,7 @@ pub async fn examine(world: &World, records: Records, deep: bool, what: &str) {
     }
 }
 
-/// What was answered is there, and retention took nothing but what it may.
+/// Checks that all acknowledged writes exist, and that retention deleted only what it may.
 async fn keeps_its_word(
     repository: &Repository,
     notes: &[String],
@@ -55,7 +55,7 @@ async fn keeps_its_word(
     what: &str,
 ) {
     let there = inventory(repository, &line()).await.expect("lists");
-    assert_eq!(there.holes(), [], "{what}: a hole");
+    assert_eq!(there.holes(), [], "{what}: the WAL archive has a gap");
     let ids: BTreeSet<&str> = all.iter().map(|entry| entry.id.as_str()).collect();
     let made = noted::<String>(notes, "made");
     for id in made.iter().rev().take(BACKUPS_KEPT) {
@@ -78,7 +78,8 @@ async fn keeps_its_word(
     for entry in all {
         assert_eq!(entry.lacks(&there), [], "{what}: {} lacks WAL", entry.id);
     }
-    // From the oldest of the newest on every moment can be restored; before that, what retention noted may be gone.
+    // All WAL since the oldest retained backup must exist. Earlier WAL may be missing if retention recorded its
+    // deletion.
     let kept = made.iter().rev().take(BACKUPS_KEPT);
     let oldest = kept
         .filter_map(|id| all.iter().find(|entry| entry.id == *id))

@@ -1,5 +1,5 @@
-//! A store that throttles, forgets, lies, keeps half and damages, and a disk that is full, while backups and dumps are made and
-//! expire: what was said to be finished comes out whole, and what was not is in nobody's way.
+//! Runs backups, dumps and retention on a full disk, and on a store that throttles, loses writes, sends wrong replies,
+//! truncates and corrupts. Every acknowledged backup must restore, and failed ones must not block later ones.
 
 use crate::life::now_ms;
 use crate::material::{MIB, SYSTEM, archive, base, line, segment, source, starts};
@@ -66,7 +66,7 @@ async fn restores(repository: &Repository, entry: &Catalogue, what: &str) {
     );
 }
 
-/// A small file system of its own; taken off again at the end.
+/// A small tmpfs mount, which is unmounted on drop.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -83,7 +83,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Nothing is to be done about it here.
+        // A failure to unmount cannot be handled here.
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).output();
     }
 }
@@ -123,7 +123,7 @@ async fn a_disk_that_is_full_in_the_middle_of_a_backup_leaves_no_half_and_the_ne
     restores(&opened, &made, "beside the half one").await;
     expire(&opened, &line(), &newest_only(), now_ms() + 3 * DAY, &[], false)
         .await
-        .expect("what was broken off goes");
+        .expect("expires the failed backups");
     let there = inventory(&opened, &line()).await.expect("lists");
     assert_eq!(made.lacks(&there), []);
     restores(&opened, &made, "after it").await;
@@ -160,7 +160,7 @@ async fn on_a_disk_that_is_full_to_the_last_byte_retention_makes_room() {
     for days in [0, 3] {
         while filler.write_all(&[7; 512]).is_ok() {}
         let expired = expire(&opened, &line(), &policy, now_ms() + days * DAY, &[], false).await;
-        expired.expect("it has the room that was kept");
+        expired.expect("the ballast provides space");
         left.push(backups(&opened, &line()).await.expect("lists").len());
     }
     assert_eq!(left, [2, 1], "marked, and deleted");
@@ -191,7 +191,7 @@ mod bucket {
         config
     }
 
-    /// As often as a server, or a schedule, asks.
+    /// Retries `work`, as a server or scheduler would.
     async fn until_done<T>(what: &str, mut work: impl AsyncFnMut(u32) -> Result<T, Error>) -> T {
         for attempt in 0..60 {
             match work(attempt).await {
@@ -213,7 +213,7 @@ mod bucket {
         let both = [near, far];
         store.script(move |call| {
             let mut dice = Dice(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ call.number);
-            // An entry that was cut off would be damage at rest, and that is another matter.
+            // Truncate only parts. Truncated metadata would be damage at rest, which is tested elsewhere.
             let content = call.key.contains("/parts/");
             match (dice.throw(64), call.asked) {
                 (0..=2, _) => Act::Refuse(503),
@@ -239,7 +239,7 @@ mod bucket {
                 }
             }
             let entry = until_done(&what, async |attempt| {
-                // Of one millisecond they would have no order.
+                // Backups that end in the same millisecond would have no order.
                 tokio::time::sleep(Duration::from_millis(2)).await;
                 back_up(&both, &format!("bk-{seed}-{turn}-{attempt}"), 2 * turn + 3).await
             });
@@ -248,7 +248,7 @@ mod bucket {
                 dump(&both, &format!("dump-{turn}-{attempt}-shop")).await
             });
             dumped.push(entry.await.id);
-            // It may be broken off; the next one goes on.
+            // The run may fail; the next one resumes it.
             let now_ms = now_ms() + 3 * DAY;
             let _ = expire(&both[1], &line(), &newest_only(), now_ms, &[], false).await;
         }

@@ -1,4 +1,5 @@
-//! What a process does until it is killed: it takes up what the one before it has left, and then works.
+//! The workload of a worker process: it finishes what its predecessor left, then runs random operations until it is
+//! killed.
 
 use crate::material::{Dice, MIB, SYSTEM, World, archive, line, noted, segment, source};
 use repository::{
@@ -18,7 +19,7 @@ pub fn now_ms() -> i64 {
     i64::try_from(since.as_millis()).expect("fits")
 }
 
-/// The number of the key that the other repository is to be read with, and whether it may be the one before still.
+/// Returns the number of the encrypted repository's current key, and whether the change to it is unfinished.
 pub fn key_of(notes: &[String]) -> (u64, bool) {
     let begun = noted::<u64>(notes, "rekeying").last().copied().unwrap_or(0);
     let done = noted::<u64>(notes, "rekeyed").last().copied().unwrap_or(0);
@@ -34,7 +35,7 @@ struct Life {
     dice: Dice,
     near: Repository,
     far: Repository,
-    /// Made so far, by any life.
+    /// A counter for IDs that is unique across all workers.
     made: u64,
 }
 
@@ -71,11 +72,11 @@ async fn begin(world: World, seed: u64) -> Result<Life, Error> {
     Ok(life)
 }
 
-/// Works until it is killed.
+/// Runs random operations until the process is killed.
 pub async fn live(world: World, seed: u64) -> Result<(), Error> {
     let mut life = begin(world, seed).await?;
     loop {
-        // Any of them may be the one in which it dies.
+        // The kill can interrupt any of these.
         match life.dice.throw(12) {
             0 => life.push().await?,
             1 | 2 => life.back_up().await?,
@@ -89,7 +90,7 @@ pub async fn live(world: World, seed: u64) -> Result<(), Error> {
     }
 }
 
-/// Opens both as an agent does, and finishes a change of keys that was broken off.
+/// Finishes an interrupted key change, and opens both repositories as an agent does.
 async fn open(world: &World) -> Result<(Repository, Repository), Error> {
     let notes = world.read_notes();
     let (key, unfinished) = key_of(&notes);
@@ -126,7 +127,7 @@ impl Life {
 
     async fn take_up(&mut self) -> Result<(), Error> {
         let notes = self.world.read_notes();
-        // The server asks for each file until it was told that it is archived.
+        // The server retries each file until it is acknowledged as archived.
         let done = noted::<u64>(&notes, "archived");
         for number in noted::<u64>(&notes, "segment")
             .into_iter()
@@ -182,13 +183,13 @@ impl Life {
         };
         let mut writer = BackupWriter::begin(&self.both(), facts).await?;
         let archive = archive(&id, first);
-        // As they come from a server.
+        // Write in small chunks, as a server sends them.
         for piece in archive.chunks(60_000) {
             writer.write(piece).await?;
         }
-        // It needs the segment after it to be complete.
+        // The backup needs the next segment to be complete.
         self.push().await?;
-        // Two of one millisecond would have no order.
+        // Backups that end in the same millisecond would have no order.
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
         writer.finish(now_ms()).await?;
         self.world.note(&format!("made {id}"));
@@ -202,7 +203,7 @@ impl Life {
             grace: Age { ms: 0 },
             ..Policy::default()
         };
-        // Nobody writes a backup meanwhile, so what is unfinished may be taken for old.
+        // No backup is running, so time may advance until unfinished ones count as abandoned.
         let days = 3 * i64::try_from(self.dice.throw(2)).expect("small");
         for repository in self.both() {
             expire(&repository, &line(), &policy, now_ms() + days * DAY, &[], false).await?;
@@ -255,7 +256,7 @@ impl Life {
         self.world.note(&format!("pinning {id}"));
         if pinned.len() > 2 {
             for old in pinned {
-                // From here on it may go.
+                // From this journal entry on, the backup may be deleted.
                 self.world.note(&format!("unpinned {}", old.backup));
                 for repository in self.both() {
                     unpin(&repository, &line(), &old.backup, false).await?;
@@ -270,7 +271,7 @@ impl Life {
             at_ms: now_ms(),
         };
         for repository in self.both() {
-            // In the other one it may be gone already, or going.
+            // In the second repository, the backup may be deleted already, or its deletion begun.
             match pin(&repository, &line(), &mine).await {
                 Ok(()) => {}
                 Err(Error::Refused { .. }) => return Ok(()),
@@ -297,14 +298,14 @@ impl Life {
         let is_over = into.join("global/pg_control").exists() && self.dice.throw(4) > 0;
         self.world.note(&format!("restoring {}", entry.id));
         if !is_over {
-            // What was broken off cannot be gone on with; it is removed, the control file first as a careful person would.
+            // Start from an empty directory. Remove the control file first, so that a kill leaves nothing startable.
             let _ = fs::remove_file(into.join("global/pg_control"));
             let _ = fs::remove_dir_all(&into);
             fs::create_dir(&into).expect("a folder");
         }
         let (from, id) = (self.world.restored_from(number), entry.id.clone());
         let ready = move |into: &std::path::Path| {
-            // The control file, with which it counts, comes after this.
+            // The restore counts as complete only with its control file, which is renamed after this.
             fs::write(&from, &id).map_err(|error| error.to_string())?;
             fs::write(into.join("recovery.signal"), "").map_err(|error| error.to_string())
         };

@@ -1,9 +1,10 @@
-//! Processes that archive, back up, dump, expire, change keys and restore, in directories, each killed with `kill -9` at a
-//! random moment; the next one goes on. After each kill: what was answered is there, what is listed is whole, nothing that is
-//! to be kept is gone, and what was restored is whole or does not start.
+//! Kills worker processes with SIGKILL at random moments while they archive, back up, dump, expire, change keys and
+//! restore. Each new worker resumes the work of the last. After each kill, all acknowledged writes must exist, every
+//! listed backup must be intact, nothing retained may be lost, and a restored directory must be complete or
+//! unstartable.
 //!
-//! PGCTL_KILL_ROUNDS for more of them, PGCTL_KILL_SEED for others: the seed makes what is done and when it is killed, but
-//! how far a process had come by then is the machine's.
+//! `PGCTL_KILL_ROUNDS` sets the number of kills and `PGCTL_KILL_SEED` the seed. The seed determines the operations and
+//! the kill delays, but a worker's progress depends on the machine.
 
 mod exam;
 mod lies;
@@ -21,11 +22,11 @@ use tempfile::TempDir;
 
 const FOLDER: &str = "PGCTL_KILLED_IN";
 const SEED: &str = "PGCTL_KILLED_SEED";
-/// After so many kills another world begins.
+/// The number of kills after which the test starts with a new workspace.
 const ROUNDS_OF_A_WORLD: u64 = 25;
-/// One in so many is examined to the last byte.
+/// Every this many kills, all content is read and restored.
 const DEEP: u64 = 5;
-/// Notes that a process has made when it is killed, at most, and microseconds after the last one.
+/// A worker is killed after at most this many journal entries, plus a delay of at most `AFTER_US` microseconds.
 const NOTES: u64 = 16;
 const AFTER_US: u64 = 15_000;
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -35,7 +36,7 @@ fn number(variable: &str, usual: u64) -> u64 {
     given.and_then(|text| text.parse().ok()).unwrap_or(usual)
 }
 
-/// On something that is flushed in no time, where there is such a thing: a kill loses nothing of what was written.
+/// Creates a temporary directory, on tmpfs if available so that fsync is fast. A kill loses no written data anyway.
 fn quick_folder() -> TempDir {
     let memory = Path::new("/dev/shm");
     let made = match memory.is_dir() {
@@ -56,11 +57,11 @@ fn process_that_is_killed() {
         .expect("threads");
     let world = World(folder.into());
     let failed = runtime.block_on(live(world.clone(), number(SEED, 1)));
-    // Nothing is wrong with the store: whatever it was, it is in the way.
+    // The store has no faults, so any error means that a leftover blocked the worker.
     world.note(&format!("failed {failed:?}"));
 }
 
-/// Starts a process and kills it; gives what it was at.
+/// Starts a worker and kills it. Returns the first word of its last journal entry.
 fn kill_one(world: &World, dice: &mut Dice) -> String {
     let mut process = Command::new(std::env::current_exe().expect("this test's program"))
         .args(["--exact", "process_that_is_killed", "--ignored", "--nocapture"])
@@ -70,22 +71,23 @@ fn kill_one(world: &World, dice: &mut Dice) -> String {
         .stderr(Stdio::null())
         .spawn()
         .expect("this test's program starts");
-    // So many notes, and a while: what is done is done in milliseconds, and how fast that is is the machine's.
+    // Wait for journal entries rather than a fixed time, because an operation takes milliseconds and its speed depends
+    // on the machine.
     let notes = world.read_notes().len() + 1 + usize::try_from(dice.throw(NOTES)).expect("small");
     let begun = Instant::now();
-    while world.read_notes().len() < notes && process.try_wait().expect("it is ours").is_none() {
-        assert!(begun.elapsed() < PATIENCE, "it does not go on");
+    while world.read_notes().len() < notes && process.try_wait().expect("polls the worker").is_none() {
+        assert!(begun.elapsed() < PATIENCE, "the worker makes no progress");
         std::thread::sleep(Duration::from_micros(200));
     }
     std::thread::sleep(Duration::from_micros(dice.throw(AFTER_US)));
     let ended = process.try_wait().expect("it is ours");
     process.kill().expect("it is killed, or was gone");
-    process.wait().expect("it is ours");
+    process.wait().expect("reaps the worker");
     let notes = world.read_notes();
     let failed: Vec<String> = material::noted(&notes, "failed");
     assert!(
         ended.is_none() && failed.is_empty(),
-        "it ended by itself: {failed:?}"
+        "the worker exited before the kill: {failed:?}"
     );
     let last = notes.last().cloned().unwrap_or_default();
     last.split(' ').next().unwrap_or_default().to_owned()
@@ -113,7 +115,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// `released/README.md` says how it was made.
+/// `released/README.md` describes how the fixtures were created.
 #[tokio::test]
 async fn a_repository_of_the_released_version_is_whole() {
     check_released("tests/released/world", material::Records::Noise).await;

@@ -1,4 +1,5 @@
-//! What the processes write. All of it follows from its name, so that whoever finds it knows what it must be.
+//! The data that workers write, and their journal. All content derives from its name, so a checker can compute what it
+//! must be.
 
 use agent_core::pg::{Lsn, SystemId, TimelineId};
 use repository::{Line, RepositoryConfig, Segment, Source, WalFileContent, WalName};
@@ -11,7 +12,7 @@ pub const SYSTEM: SystemId = SystemId(77);
 pub const MIB: u64 = 1 << 20;
 const BLOCK: usize = 512;
 
-/// Numbers that a seed makes.
+/// A deterministic random number generator (SplitMix64).
 pub struct Dice(pub u64);
 
 impl Dice {
@@ -24,7 +25,7 @@ impl Dice {
     }
 }
 
-/// The folder that all lives of one world work in.
+/// The directory shared by a series of workers.
 #[derive(Clone)]
 pub struct World(pub PathBuf);
 
@@ -33,7 +34,7 @@ impl World {
         RepositoryConfig::directory("near", self.0.join("near"))
     }
 
-    /// The other repository, as it is read with the key of that number.
+    /// Returns the configuration of the encrypted repository, with key number `key`.
     pub fn far(&self, key: u64) -> RepositoryConfig {
         RepositoryConfig {
             key_file: Some(self.0.join(format!("key-{key}"))),
@@ -45,7 +46,7 @@ impl World {
         self.0.join(format!("restored-{number}"))
     }
 
-    /// Of which backup a restored directory is, or is to be.
+    /// Returns the file that names the backup of a restored directory.
     pub fn restored_from(&self, number: u64) -> PathBuf {
         self.0.join(format!("restored-{number}.from"))
     }
@@ -54,7 +55,7 @@ impl World {
         self.0.join("notes")
     }
 
-    /// Writes down what was begun or answered. What one call writes is there whole, whoever is killed when.
+    /// Appends a journal entry for a started or acknowledged operation. It is a single write, so a kill cannot tear it.
     pub fn note(&self, what: &str) {
         let file = File::options().create(true).append(true).open(self.notes());
         let written = file.and_then(|mut file| file.write_all(format!("{what}\n").as_bytes()));
@@ -67,7 +68,7 @@ impl World {
     }
 }
 
-/// The rest of the notes that begin with `word`.
+/// Parses the values of the journal entries that begin with `word`.
 pub fn noted<T: FromStr>(notes: &[String], word: &str) -> Vec<T> {
     notes
         .iter()
@@ -118,7 +119,7 @@ pub fn segment_with(number: u64, records: Records) -> WalFileContent {
     WalFileContent::check(WalName::Segment(segment), SYSTEM, content).expect("a segment")
 }
 
-/// What `base/1` of a backup holds: one in eight is longer than a part of the archive.
+/// Returns the content of a backup's file `base/1`. For one ID in eight, it is larger than a part.
 pub fn base(id: &str) -> Vec<u8> {
     let hash = id
         .bytes()
@@ -136,7 +137,7 @@ pub fn control(id: &str) -> Vec<u8> {
     control
 }
 
-/// The server's archive of a data directory that needs the WAL of the segments `first` and the one after it.
+/// Returns a tar archive of a data directory that needs segment `first` and the next one.
 pub fn archive(id: &str, first: u64) -> Vec<u8> {
     let base = base(id);
     let sum: String = crc32c::crc32c(&base)
@@ -152,7 +153,7 @@ pub fn archive(id: &str, first: u64) -> Vec<u8> {
         Lsn((first + 1) * MIB + 40)
     );
     let entries = [
-        // A server sends it last; it must not matter.
+        // A real server sends the control file last, but the order must not matter.
         entry("global", b'5', b""),
         entry("global/pg_control", b'0', &control(id)),
         entry("base", b'5', b""),
@@ -177,7 +178,7 @@ fn entry(path: &str, kind: u8, content: &[u8]) -> Vec<u8> {
     whole
 }
 
-/// Whether a server could be started on a restored directory; it is whole then.
+/// Returns whether a server could start on a restored directory. If so, asserts that the restore is complete.
 pub fn starts(into: &Path, id: &str) -> bool {
     let Ok(found) = fs::read(into.join("global/pg_control")) else {
         return false;

@@ -1,4 +1,4 @@
-//! Tells the machines of a network that an address is here now: they remember for minutes where it was.
+//! Announces a virtual IP to the local network, whose hosts would otherwise cache the old MAC address for minutes.
 
 use super::IpNet;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
@@ -9,7 +9,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 type Hardware = [u8; 6];
 
-/// By ARP (RFC 826), or by neighbour discovery (RFC 4861, 7.2.6).
+/// Sends a gratuitous ARP (RFC 826) or an unsolicited neighbor advertisement (RFC 4861, 7.2.6).
 pub(super) fn tell(interface: &str, index: u32, address: &IpNet) -> io::Result<()> {
     let own = hardware(interface)?;
     match address.ip {
@@ -27,7 +27,7 @@ fn hardware(interface: &str) -> io::Result<Hardware> {
         .map_err(|_| io::Error::other(format!("interface \"{interface}\" is not an Ethernet interface")))
 }
 
-/// Some go by a question with the address as its sender, others by an answer that nobody has asked for.
+/// Sends both an ARP request and an unsolicited reply, because some hosts heed only one of them.
 fn by_arp(index: u32, own: Hardware, ip: Ipv4Addr) -> io::Result<()> {
     let socket = socket(
         AddressFamily::Packet,
@@ -61,7 +61,7 @@ fn to_everybody(socket: &OwnedFd, index: u32, frame: &[u8]) -> io::Result<()> {
         sll_halen: 6,
         sll_addr: [255, 255, 255, 255, 255, 255, 0, 0],
     };
-    // SAFETY: the frame and the address live until the call returns, with the sizes that are given.
+    // SAFETY: `frame` and `to` are valid for the given sizes until the call returns.
     let sent = unsafe {
         libc::sendto(
             socket.as_raw_fd(),
@@ -81,10 +81,10 @@ fn to_everybody(socket: &OwnedFd, index: u32, frame: &[u8]) -> io::Result<()> {
 fn by_neighbour_discovery(index: u32, own: Hardware, ip: Ipv6Addr) -> io::Result<()> {
     const EVERYBODY: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
     let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
-    // What comes from further away is not believed.
+    // Receivers discard neighbor discovery messages with any other hop limit.
     socket.set_multicast_hops_v6(255)?;
     socket.set_multicast_if_v6(index)?;
-    // An advertisement that overrides what is known. The kernel fills in its checksum.
+    // A neighbor advertisement with the override flag. The kernel fills in the checksum.
     let mut message = vec![136, 0, 0, 0, 0x20, 0, 0, 0];
     message.extend(ip.octets());
     message.extend([2, 1]);

@@ -1,3 +1,5 @@
+//! Parses IP addresses in CIDR notation.
+
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;

@@ -1,7 +1,8 @@
-//! An address that follows the primary, for clients that know one only.
+//! A virtual IP (VIP) that moves with the primary, for clients that support only one address.
 //!
-//! It is this machine's for a few seconds, and again and again while clients are let in: the kernel itself gives it up when nobody says so any
-//! more, whatever has become of the agent. That is no part of the fence: a server without a lease answers nobody, by any address.
+//! The address is added with a lifetime of a few seconds, and renewed while the node accepts clients. The kernel
+//! therefore removes it even if the agent dies. This is not part of fencing: a server without a lease replies on no
+//! address.
 
 mod announce;
 mod ipnet;
@@ -15,12 +16,13 @@ use std::io;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// For how long the kernel keeps it without a word.
+/// How long the kernel keeps the address without a renewal.
 const KEPT: Duration = Duration::from_secs(4);
 const AGAIN: Duration = Duration::from_secs(1);
-/// How often it is looked whether clients are let in.
+/// How often to check whether the node accepts clients.
 const LOOK: Duration = Duration::from_millis(100);
-/// Whoever has not heard of it at once hears it again: a datagram can be lost, and the old primary may still answer for a moment.
+/// The delays at which the address is announced. It is repeated because a packet can be lost, and the old primary may
+/// still reply briefly.
 const TOLD: [Duration; 5] = [
     Duration::ZERO,
     Duration::from_millis(250),
@@ -29,7 +31,7 @@ const TOLD: [Duration; 5] = [
     Duration::from_secs(6),
 ];
 
-/// What a node's file says of it.
+/// The `[address]` section of `node.toml`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Addresses {
     pub all: Vec<IpNet>,
@@ -50,7 +52,8 @@ impl Addresses {
         loop {
             tokio::select! {
                 () = tokio::time::sleep(LOOK) => {}
-                // The server goes on, for the next agent; without one the address is gone with the lease.
+                // Keep the address, because the server keeps running for the next agent. If none starts, the address
+                // expires.
                 _ = stop.wait_for(|stop| *stop) => return,
             }
             let wanted = serves();
@@ -81,7 +84,7 @@ impl Addresses {
         }
     }
 
-    /// Takes them, or gives them up; `told`: how often it was announced.
+    /// Adds or removes the addresses. `told` is the number of announcements so far.
     fn step(&self, wanted: bool, told: usize) -> io::Result<()> {
         let index = index(&self.interface)?;
         for address in &self.all {
@@ -90,7 +93,7 @@ impl Addresses {
                 false => Change::GiveUp,
             };
             match change(index, address, asked) {
-                // It is gone already.
+                // The address has already expired.
                 Err(Errno::EADDRNOTAVAIL) if !wanted => {}
                 done => done?,
             }
@@ -142,7 +145,7 @@ impl Held {
     }
 }
 
-/// The kernel's number of an interface.
+/// Returns the kernel's index of a network interface.
 fn index(interface: &str) -> io::Result<u32> {
     let path = format!("/sys/class/net/{interface}/ifindex");
     let text = std::fs::read_to_string(&path).map_err(|error| {

@@ -1,4 +1,4 @@
-//! Asks the kernel for an address, by rtnetlink(7).
+//! Adds and removes interface addresses through rtnetlink(7).
 
 use super::IpNet;
 use nix::errno::Errno;
@@ -7,22 +7,21 @@ use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-/// `sizeof(struct nlmsghdr)`, which the answer's error number follows.
+/// `sizeof(struct nlmsghdr)`. The reply's error number follows the header.
 const HEADER: usize = 16;
 const IFA_ADDRESS: u16 = 1;
 const IFA_LOCAL: u16 = 2;
 const IFA_CACHEINFO: u16 = 6;
-/// `IFA_F_NODAD`: nobody is asked first whether he has it; the one who had it has lost his lease.
+/// Skips duplicate address detection, because the address's previous owner has lost its lease.
 const NO_QUESTION: u8 = 2;
 
 pub(super) enum Change {
-    /// Has it for so long, counted anew.
+    /// Adds the address, or renews it, with this lifetime.
     Keep(Duration),
     GiveUp,
 }
 
-/// # Errors
-/// The kernel's.
+/// Applies the change, and returns the kernel's error number on failure.
 pub(super) fn change(interface: u32, address: &IpNet, asked: Change) -> Result<(), Errno> {
     let message = message(interface, address, &asked);
     let socket = socket(
@@ -32,7 +31,7 @@ pub(super) fn change(interface: u32, address: &IpNet, asked: Change) -> Result<(
         SockProtocol::NetlinkRoute,
     )?;
     send(socket.as_raw_fd(), &message, MsgFlags::empty())?;
-    // The kernel works within the sending call: its answer lies ready.
+    // The kernel handles the request within `send`, so the reply is already available.
     let mut answer = [0; 256];
     let length = recv(socket.as_raw_fd(), &mut answer, MsgFlags::MSG_DONTWAIT)?;
     let code = answer[..length]
@@ -58,7 +57,7 @@ fn message(interface: u32, address: &IpNet, asked: &Change) -> Vec<u8> {
     let mut message = vec![0; 4];
     message.extend(kind.to_ne_bytes());
     message.extend((flags as u16).to_ne_bytes());
-    // The sequence, and the sender, whom the kernel knows.
+    // The sequence number and the port ID, neither of which is needed.
     message.extend([0; 8]);
     // struct ifaddrmsg
     message.extend([family as u8, address.prefix, NO_QUESTION, 0]);
@@ -66,7 +65,7 @@ fn message(interface: u32, address: &IpNet, asked: &Change) -> Vec<u8> {
     attribute(&mut message, IFA_LOCAL, &bytes);
     attribute(&mut message, IFA_ADDRESS, &bytes);
     if let Change::Keep(kept) = asked {
-        // struct ifa_cacheinfo: preferred and valid for so many seconds; when it was made and changed is the kernel's to say.
+        // struct ifa_cacheinfo: the preferred and valid lifetimes in seconds. The kernel sets the two timestamps.
         let seconds = u32::try_from(kept.as_secs()).unwrap_or(u32::MAX).to_ne_bytes();
         // An IPv6 address that is not preferred is never the source of this machine's own connections, which would break
         // when it moves.
@@ -85,7 +84,7 @@ fn message(interface: u32, address: &IpNet, asked: &Change) -> Vec<u8> {
 fn attribute(message: &mut Vec<u8>, kind: u16, value: &[u8]) {
     message.extend((4 + value.len() as u16).to_ne_bytes());
     message.extend(kind.to_ne_bytes());
-    // All of ours end where the next one may begin.
+    // No padding is needed, because every value here is a multiple of 4 bytes.
     message.extend(value);
 }
 
@@ -102,7 +101,7 @@ mod tests {
         let expected = [
             // RTM_NEWADDR (20), REQUEST | ACK | REPLACE | CREATE.
             60, 0, 0, 0,  20, 0,  5, 5,  0, 0, 0, 0,  0, 0, 0, 0,
-            // AF_INET, /24, no question; interface 7.
+            // AF_INET, /24, IFA_F_NODAD; interface 7.
             2, 24, 2, 0,  7, 0, 0, 0,
             8, 0, 2, 0,  10, 0, 0, 100,
             8, 0, 1, 0,  10, 0, 0, 100,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// In the place of a database name: all databases of the pooler.
+/// Used instead of a database name to mean all databases of the pooler.
 pub(super) const WHOLE_POOLER: &str = "";
 
 #[derive(Debug, thiserror::Error)]

@@ -39,27 +39,27 @@ pub enum PauseError {
     LeaseExpired,
 }
 
-/// What the poolers' task reports.
+/// An event that the PgBouncer task reports.
 pub enum PoolerNews {
-    /// Clients waited for this long.
+    /// The poolers were resumed after clients had waited this long.
     Resumed(Duration),
     /// The current error, if there is one.
     Health(Option<String>),
 }
 
-/// What this agent has done to the poolers since it started.
+/// The pauses and resumes that this agent has performed since it started.
 #[derive(Default)]
 struct Local {
     paused: PoolerDatabases,
     since: Option<Instant>,
-    /// The epochs of the records that were resumed here, by their owners.
+    /// For each owner, the epoch of its pause record that this agent has resumed.
     resumed: BTreeMap<NodeId, Epoch>,
     failing: bool,
     /// This agent has applied an entry that was committed after its start.
     is_current: bool,
 }
 
-/// Keeps the poolers paused until the cluster state shows why they are.
+/// Keeps the poolers paused until the cluster state records the reason for the pause.
 pub struct Hold<'a> {
     _local: MutexGuard<'a, Local>,
 }
@@ -242,7 +242,7 @@ impl Poolers {
             .filter(|(_, result)| result.is_err());
         let failed: BTreeSet<&String> = failed.map(|(console, _)| &console.address).collect();
         local.paused.retain(|address, _| failed.contains(address));
-        // The others are retried only while their records say so.
+        // Other nodes' pauses are retried only while their records list a failed pooler.
         let done = state.pooler_pauses_for(node).filter(|(_, pause)| {
             !failed
                 .iter()

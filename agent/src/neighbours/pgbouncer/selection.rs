@@ -1,7 +1,7 @@
-//! Finds the databases of a PgBouncer that lead to this cluster.
+//! Finds the PgBouncer databases that connect to this cluster.
 //!
-//! A database may name a member, but also a proxy, a virtual IP or an alias. So its server connections count as evidence
-//! too: PgBouncer knows the process ID of each backend.
+//! A database's host may be a member, but also a proxy, a virtual IP or an alias. So its server connections count as
+//! evidence too, because PgBouncer knows the process ID of each backend.
 
 use pg_client::Record;
 use std::collections::BTreeSet;

@@ -7,7 +7,8 @@ use agent_core::redact;
 use agent_postgres::{PREVIEW_MARK, Session};
 use std::collections::BTreeMap;
 
-/// The agents set these by a server's place and role, or raise them for logical replication.
+/// Parameters that are not compared. The agents set them according to a server's location and role, or raise them for
+/// logical replication.
 const MANAGED: [&str; 30] = [
     "allow_alter_system",
     "cluster_name",
@@ -41,7 +42,8 @@ const MANAGED: [&str; 30] = [
     "wal_retrieve_retry_interval",
 ];
 
-/// The last line for each name. Paths next to the data directory, and the archive helper's socket, differ by design.
+/// Selects the last configured value of each parameter. Paths next to the data directory and the archive helper's
+/// socket differ by design, so they are normalized.
 const SETTINGS: &str = "SELECT DISTINCT ON (lower(name)) lower(name), \
     CASE WHEN name = 'archive_command' AND setting LIKE '%pgctl-wal%' THEN 'pgctl-wal' \
     WHEN starts_with(setting, own || '/') THEN substr(setting, length(own) + 2) \
@@ -49,7 +51,7 @@ const SETTINGS: &str = "SELECT DISTINCT ON (lower(name)) lower(name), \
     FROM pg_file_settings, current_setting('data_directory') own WHERE name IS NOT NULL ORDER BY lower(name), seqno DESC";
 const PARAMETERS: &str = "SELECT lower(name), pending_restart FROM pg_settings";
 
-/// The entries of a file, without comments and spacing.
+/// Returns a query for the entries of the file that `setting` names, without comments and extra whitespace.
 fn entries(setting: &str) -> String {
     format!(
         "SELECT regexp_replace(trim(line), '\\s+', ' ', 'g') FROM regexp_split_to_table(\
@@ -85,7 +87,8 @@ pub(super) async fn compare(from: &Session, to: &Session) -> Result<Compared, St
     Ok(compared)
 }
 
-/// `parameters` are those that the target knows, each with whether it waits for a restart.
+/// Compares the configured values. `parameters` maps each parameter that the target knows to its `pending_restart`
+/// flag.
 fn compare_settings(
     wanted: &BTreeMap<String, String>,
     present: &BTreeMap<String, String>,

@@ -1,4 +1,4 @@
-//! The gate's work in one replicated database.
+//! The upgrade gate's checks and copies in one replicated database.
 
 use super::inventory::Inventory;
 use super::{Difference, Direction, large_objects};
@@ -9,7 +9,7 @@ use agent_postgres::{Session, sql_literal};
 
 pub(super) const OBJECTS: &str = include_str!("objects.sql");
 
-/// What a cutover would lose or duplicate, by name and detail.
+/// Selects the name and detail of each object whose changes a cutover would lose or duplicate.
 const NOT_REPLICATED: &str = "SET LOCAL search_path = pg_catalog; \
     SELECT 'unlogged-table:' || oid::regclass, 'has rows, which are not replicated' FROM pg_class \
     WHERE relkind = 'r' AND relpersistence = 'u' AND pg_relation_size(oid) > 0 \
@@ -76,7 +76,7 @@ async fn refresh_materialized_views(
         .flatten()
         .collect();
     if !views.is_empty() {
-        // No view may be older than it is on the source.
+        // Catch up first, so that no refreshed view is older than it is on the source.
         pass_a_mark(from, to, link.database, Mark::Turnover, CATCH_UP).await?;
     }
     let mut found = Vec::new();
@@ -93,7 +93,8 @@ async fn refresh_materialized_views(
     Ok(found)
 }
 
-/// The record of schema changes. It cannot change during an upgrade, and a ledger of views is copied with the schema.
+/// Copies the ledger of schema changes. It cannot change during an upgrade. If the ledger consists of views, it is
+/// copied with the schema instead.
 async fn copy_ledger(from: &Session, to: &Session) -> Result<Vec<Difference>, String> {
     let tables = "SELECT 'pgctl.' || relname FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('pgctl') \
                   AND relkind = 'r' AND relname IN ('rollout_steps', 'versions')";
@@ -118,7 +119,8 @@ async fn copy_ledger(from: &Session, to: &Session) -> Result<Vec<Difference>, St
     Ok(found)
 }
 
-/// Proves that today's publisher can log in to the other cluster, and has every table that it publishes.
+/// Proves that the current publisher can log in to the other cluster, and has every table that the other cluster
+/// publishes.
 async fn try_reverse_subscription(link: &Link<'_>, from: &Session, to: &Session) -> Result<(), String> {
     let published = format!("SELECT 1 FROM pg_catalog.pg_publication WHERE pubname = '{NAME}'");
     if asked(to, &published).await?.is_empty() {

@@ -98,7 +98,7 @@ impl Inventory {
         found.map(|it| Difference::new(it.name, it.detail())).collect()
     }
 
-    /// Makes the result of `sql` on `target` equal to this inventory, as far as possible, and returns the rest.
+    /// Changes `target` so that the result of `sql` there matches this inventory. Returns the differences that remain.
     pub async fn impose(&self, target: &Session, sql: &str) -> Result<Vec<Difference>, String> {
         let mut present = Inventory::read(target, sql).await?;
         let mut errors = BTreeMap::new();

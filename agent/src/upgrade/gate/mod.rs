@@ -1,5 +1,7 @@
-//! The gate before every cutover and rollback. While clients still work, it makes the other cluster equal to theirs in
-//! everything that logical replication does not copy. Each remaining difference blocks unless the operator accepts its name.
+//! The upgrade gate, which runs before every cutover and rollback.
+//!
+//! While clients are still active, it copies everything that logical replication does not to the other cluster. Each
+//! remaining difference blocks the operation unless the operator accepts it by name.
 
 mod configuration;
 mod database;
@@ -91,25 +93,26 @@ pub(super) fn describe(differences: &[&Difference]) -> String {
 
 pub(super) struct Gate<'a> {
     pub job: &'a Job<'a>,
-    /// The cluster that has the clients.
+    /// The primary of the cluster that serves clients.
     pub from: &'a Primary,
     pub to: &'a Primary,
     pub databases: &'a [Database],
     pub direction: Direction,
 }
 
-/// What the gate has seen of the things that clients can change until they are paused.
+/// A snapshot of the objects that clients can still change between the gate and the pause.
 pub(super) struct Passed {
     globals: Inventory,
-    /// It has read `globals`, so its catalog caches are warm, and it does not delay the replication marker.
+    /// The session that read `globals`. Its catalog caches are warm, and it does not delay the replication marker.
     session: Session,
-    /// In the order of the databases.
+    /// The version of each database's large objects, in the order of the databases.
     large_objects: Vec<String>,
     pub remarks: Vec<String>,
 }
 
 impl Gate<'_> {
-    /// `found` are differences that the caller knows.
+    /// Reconciles the clusters, and fails on any difference that was not accepted. `found` lists differences that the
+    /// caller already knows.
     pub async fn pass(&self, mut found: Vec<Difference>) -> Result<Passed, String> {
         let (from, to) = tokio::try_join!(self.from.open("postgres"), self.to.open("postgres"))?;
         // Objects need their roles first, and a role can be dropped only afterward.

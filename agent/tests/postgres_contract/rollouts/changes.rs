@@ -1,20 +1,20 @@
-//! Random changes of the stage's schema, that servers accept.
+//! Generates random, syntactically valid changes to the test schema.
 
 use rand::Rng;
 use rand::rngs::StdRng;
 use std::fmt::Write;
 
-/// What a random change may still be made of.
+/// The objects that a random change can still drop or detach.
 struct Left {
     indexes: Vec<&'static str>,
     partitions: Vec<&'static str>,
-    /// Of the things that have a name of their own.
+    /// A counter for unique object names.
     names: u32,
 }
 
 const TABLES: [&str; 2] = ["customers", "orders"];
 
-/// A script of some statements.
+/// Returns a script of a few random statements.
 pub fn random(rng: &mut StdRng) -> String {
     let mut left = Left {
         indexes: vec!["orders_state", "orders_amount"],
@@ -65,7 +65,7 @@ fn alone(rng: &mut StdRng, left: &mut Left) -> String {
     match rng.random_range(0..13) {
         0 => format!("CREATE INDEX i{number} ON {table} (touched, id)"),
         1 => format!("CREATE UNIQUE INDEX CONCURRENTLY i{number} ON {table} (id DESC) WHERE touched >= 0"),
-        // Not unique: the server refuses, in both runs alike.
+        // The column has duplicates, so the server rejects this in both runs.
         2 if rng.random_ratio(1, 3) => format!("CREATE UNIQUE INDEX i{number} ON orders (customer)"),
         2 => format!("CREATE INDEX ON {table} ((id + {number}))"),
         3 => format!("ALTER TABLE {table} ADD CONSTRAINT k{number} CHECK (touched >= 0)"),

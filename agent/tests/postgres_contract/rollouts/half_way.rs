@@ -1,4 +1,4 @@
-//! Steps that are broken off half way, by the server, by somebody, or by an abort.
+//! Tests steps that are interrupted midway by a server error, a cancellation or an abort.
 
 use super::mortal::Fate;
 use super::stage::{End, Stage};
@@ -10,7 +10,7 @@ const FAILED: End = End::Rests(RolloutPhase::Failed);
 const ABORTED: End = End::Rests(RolloutPhase::Aborted);
 const DONE: End = End::Rests(RolloutPhase::Done);
 
-/// Whoever runs a statement of a rollout.
+/// Selects the session that is running a rollout statement.
 const WORKER: &str = "FROM pg_stat_activity WHERE application_name = 'pgctl-rollout' AND state = 'active'";
 
 #[test]
@@ -26,7 +26,7 @@ fn a_backfill_never_changes_a_row_twice_nor_one_that_it_was_not_told_to() {
                  INSERT INTO base SELECT n, 0 FROM generate_series(1, 10) n; INSERT INTO heir SELECT n, 0 FROM generate_series(11, 20) n",
             )
             .await;
-        // Such a step does not come out of a plan; what a trigger does to the key, no plan knows.
+        // The planner never produces such a step, but a trigger could change the key without its knowledge.
         let mut steps = stage.plan("UPDATE orders SET touched = 1").await;
         steps[0].class = StepClass::Backfill {
             table: "days".to_owned(),
@@ -152,7 +152,8 @@ fn what_can_only_be_brought_to_its_end_is_when_its_rollout_is_aborted() {
                 "SELECT NOT EXISTS (SELECT FROM pg_inherits WHERE inhrelid = to_regclass('parts_2'))",
             ),
         ] {
-            // An operator aborts it, or somebody cancels the statement and an operator aborts what has failed.
+            // Either an operator aborts the rollout, or the statement is canceled and the operator aborts the failed
+            // rollout.
             for cancelled in [false, true] {
                 stage.reset().await;
                 let steps = stage.plan(change).await;
@@ -178,7 +179,7 @@ fn what_can_only_be_brought_to_its_end_is_when_its_rollout_is_aborted() {
                 let (mut end, ()) = join(stage.live(&Fate::none()), interferes).await;
                 if cancelled {
                     assert_eq!(end, FAILED, "{change}");
-                    assert!(!stage.order_undo(), "there is no way back");
+                    assert!(!stage.order_undo(), "the step cannot be undone");
                     assert!(stage.visitor().abort(false));
                     end = stage.live(&Fate::none()).await;
                 }
@@ -198,7 +199,7 @@ fn what_can_only_be_brought_to_its_end_is_when_its_rollout_is_aborted() {
     });
 }
 
-/// A rebuild of a table's indexes is one of those of its long values, too.
+/// Reindexing a table also rebuilds the index of its TOAST table.
 #[test]
 fn what_a_broken_rebuild_has_left_is_removed_also_where_long_values_are() {
     on_each_version(|bench| async move {

@@ -1,4 +1,4 @@
-//! Programs that hold what a step wants for itself.
+//! Tests sessions that hold locks that a step needs.
 
 use super::mortal::Fate;
 use super::stage::{End, Stage};
@@ -58,7 +58,7 @@ fn only_those_are_cancelled_whom_an_operator_has_named() {
                 .until("SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'metabase')")
                 .await;
             tokio::time::sleep(Duration::from_millis(500)).await;
-            other.rows("COMMIT").await.expect("it was let be");
+            other.rows("COMMIT").await.expect("the other session was not canceled");
         };
         let (end, ()) = join(stage.live(&Fate::none()), looks).await;
         assert_eq!(end, End::Rests(RolloutPhase::Done), "{}", stage.message());

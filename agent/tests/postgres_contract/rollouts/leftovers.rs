@@ -1,4 +1,4 @@
-//! What the janitor finds, and what a schema dump hides.
+//! Tests the leftovers that the janitor finds, and the redaction of schema dumps.
 
 use super::mortal::{Fate, MortalSeat};
 use super::stage::Stage;
@@ -41,7 +41,7 @@ fn invalid_indexes_are_found_where_nobody_looks() {
             .ask("SET ROLE app; CREATE INDEX parts_x ON ONLY parts (x); CREATE INDEX parts_2_x ON parts_2 (x); \
                   ALTER INDEX parts_x ATTACH PARTITION parts_2_x")
             .await;
-        // A rebuild that is ended while it waits.
+        // Terminate a concurrent reindex while it waits.
         let program = visitor
             .program("shop", "UPDATE orders SET touched = 1 WHERE id = 1")
             .await;

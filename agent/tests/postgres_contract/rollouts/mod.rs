@@ -1,7 +1,8 @@
-//! Schema changes whose agent dies at each thing that it does, with or without its server: they end as if nothing had happened.
+//! Tests rollouts whose agent crashes at each operation, with or without its server. The result must equal that of an
+//! uninterrupted run.
 //!
-//! `PGCTL_ROLLOUT_DEATHS=all` tries every way to die at every point (default: one way at every eighth), and
-//! `PGCTL_ROLLOUT_SEEDS=1000` so many random changes, from `PGCTL_ROLLOUT_SEED` on.
+//! `PGCTL_ROLLOUT_DEATHS=all` tries every kind of crash at every point. The default is one kind at every eighth point.
+//! `PGCTL_ROLLOUT_SEEDS` sets the number of random changes, and `PGCTL_ROLLOUT_SEED` the first seed.
 
 mod changes;
 mod half_way;
@@ -32,11 +33,11 @@ ALTER TABLE parts DETACH PARTITION parts_2 CONCURRENTLY;
 DROP INDEX CONCURRENTLY orders_state;
 VACUUM orders;
 ";
-/// The ways to die without the server; dying with it takes seconds, and is tried less often.
+/// The crashes of the agent alone. A crash that includes the server takes seconds, so it is tried less often.
 const ALONE: [Death; 3] = [Death::Before, Death::Amid, Death::After];
-/// Makes the first commit that changes the first order take so long that whoever comes next is there before it ends. The number of
-/// a sequence is not taken back with its transaction. A server that looks whether its clients are still there would end it by itself:
-/// not every version does, and none in the middle of everything.
+/// Delays the first commit that updates the first order, so that the next agent starts before it finishes. A sequence
+/// marks the first attempt, because it is not rolled back. The client connection check is disabled, since it would
+/// abort the commit. Not every version has that check, and it does not run during every operation.
 const SLOW_COMMIT: &str = "
 CREATE SEQUENCE commits;
 CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET client_connection_check_interval = 0 AS
@@ -95,8 +96,8 @@ fn a_rollout_whose_agent_dies_at_any_point_ends_as_one_that_was_left_alone() {
     });
 }
 
-/// The server goes on with the commit of an agent that is gone. Whoever comes next and looks too early finds nothing done, and does
-/// it again.
+/// The server finishes the commit of a dead agent. A successor that checked too early would find the step undone and
+/// repeat it.
 #[test]
 fn what_a_dead_agent_has_left_under_way_is_not_done_twice() {
     on_each_version(|bench| async move {
@@ -106,7 +107,7 @@ fn what_a_dead_agent_has_left_under_way_is_not_done_twice() {
             _ => SLOW_COMMIT.to_owned(),
         };
         for change in [
-            // In batches: the first commit is that of the first one.
+            // A batched update. The first commit is that of the first batch.
             "UPDATE orders SET touched = touched + 1",
             "BEGIN; UPDATE orders SET touched = touched + 1 WHERE id = 1; ALTER TABLE customers ADD COLUMN extra int; COMMIT",
         ] {

@@ -1,4 +1,5 @@
-//! An agent that dies at the n-th thing that it does: its sessions with the server and its words to the group go through here.
+//! Crashes an agent at its n-th operation. All of its SQL sessions and Raft proposals go through the wrappers in this
+//! module.
 
 use agent_core::cluster::{Applied, ClusterState, Command, Member};
 use agent_core::ids::{NodeId, RequestId};
@@ -12,30 +13,30 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// What is seen of the thing at which an agent dies.
+/// When the agent crashes, relative to the operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Death {
-    /// It is not done.
+    /// The operation is not executed.
     Before,
-    /// It was sent: the server goes on with it, and finds nobody to tell.
+    /// The operation was sent. The server continues it, but the agent is gone.
     Amid,
-    /// It is done, and the agent does not learn of it.
+    /// The operation completes, but the agent never sees the result.
     After,
-    /// As `After`, and every process of the server is killed with the agent.
+    /// Like `After`, but all of the server's processes are killed too.
     WithTheServer,
 }
 
-/// When and how an agent dies.
+/// When and how an agent crashes.
 pub struct Fate {
     at: u32,
-    /// Which statement counts; `None`: whatever is done.
+    /// If set, only this statement counts as an operation.
     only: Option<&'static str>,
     pub death: Death,
     done: AtomicU32,
     dead: watch::Sender<bool>,
 }
 
-/// What a thing that is about to be done has to expect.
+/// What happens to the agent at its next operation.
 enum Lot {
     Lives,
     Dies(Death),
@@ -43,12 +44,12 @@ enum Lot {
 }
 
 impl Fate {
-    /// Dies at the thing with that number, counted from 0.
+    /// Crashes at the operation with this zero-based number.
     pub fn at(number: u32, death: Death) -> Arc<Fate> {
         Fate::made(number, None, death)
     }
 
-    /// Dies at the first statement that reads so.
+    /// Crashes at the first statement that equals `sql`.
     pub fn at_statement(sql: &'static str, death: Death) -> Arc<Fate> {
         Fate::made(0, Some(sql), death)
     }
@@ -67,13 +68,14 @@ impl Fate {
         Fate::at(u32::MAX, Death::Before)
     }
 
-    /// How many things were begun.
+    /// Returns the number of operations started so far.
     pub fn done(&self) -> u32 {
         self.done.load(Ordering::SeqCst)
     }
 
+    /// Waits until the agent has crashed.
     pub async fn comes(&self) {
-        // The sender is ours, so it cannot be gone.
+        // `self` owns the sender, so the channel cannot close.
         let _ = self.dead.subscribe().wait_for(|dead| *dead).await;
     }
 
@@ -88,19 +90,19 @@ impl Fate {
         }
     }
 
-    /// Ends the agent, of which this is the last thing.
+    /// Signals the crash and never returns.
     async fn die<T>(&self) -> T {
         self.dead.send_replace(true);
         std::future::pending().await
     }
 
-    /// Does a thing, or dies over it.
+    /// Runs an operation, or crashes at it as planned.
     async fn over<T>(&self, what: &str, thing: impl Future<Output = T>) -> T {
         match self.next(what) {
             Lot::Lives => thing.await,
             Lot::IsDead | Lot::Dies(Death::Before) => self.die().await,
             Lot::Dies(Death::Amid) => {
-                // Long enough for it to be on its way; what is quick is done by then.
+                // Long enough for the operation to be sent. A fast one completes in this time.
                 let _ = tokio::time::timeout(Duration::from_millis(2), thing).await;
                 self.die().await
             }
@@ -112,7 +114,7 @@ impl Fate {
     }
 }
 
-/// The server, as a mortal agent reaches it.
+/// The server, as accessed by an agent that may crash.
 pub struct MortalServer {
     pub server: Instance,
     pub fate: Arc<Fate>,
@@ -125,7 +127,7 @@ struct MortalSession {
 
 impl SqlSession for MortalSession {
     fn rows<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, Result<SqlRows, SqlError>> {
-        // Looking who waits is done by the clock: it would make the numbers of all other things differ from run to run.
+        // Lock monitoring runs on a timer. Counting its queries would make the operation numbers differ between runs.
         if sql.contains("pg_blocking_pids") {
             return self.session.rows(sql);
         }
@@ -177,7 +179,7 @@ impl SchemaServer for MortalServer {
     }
 }
 
-/// The replicated state of a group of one.
+/// The replicated state of a single-node cluster.
 #[derive(Clone)]
 pub struct Group {
     pub state: Arc<watch::Sender<Arc<ClusterState>>>,
@@ -192,7 +194,7 @@ impl Group {
     }
 }
 
-/// The group, as a mortal agent reaches it.
+/// The consensus, as accessed by an agent that may crash.
 pub struct MortalSeat {
     pub node: NodeId,
     pub group: Group,

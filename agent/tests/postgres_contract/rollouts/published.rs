@@ -1,4 +1,4 @@
-//! Rollouts in a database with a `FOR ALL TABLES` publication.
+//! Tests rollouts in a database with a `FOR ALL TABLES` publication.
 
 use super::CHANGE;
 use super::mortal::{Death, Fate};

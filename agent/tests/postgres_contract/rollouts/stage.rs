@@ -1,4 +1,4 @@
-//! A database to change, and agents that live and die over it.
+//! The harness of the rollout tests: a database to change, and agents that run or crash against it.
 
 use super::mortal::{Death, Fate, Group, MortalSeat, MortalServer};
 use super::visitor::Visitor;
@@ -20,7 +20,7 @@ const ME: NodeId = NodeId(1);
 pub const DATABASE: &str = "app";
 pub const OWNER: &str = "app";
 
-/// What there is before each change.
+/// The schema and data before each change.
 const SETUP: &str = "
 DROP SCHEMA public CASCADE; CREATE SCHEMA public AUTHORIZATION app; SET ROLE app;
 CREATE TYPE mood AS ENUM ('fine', 'so-so');
@@ -37,7 +37,7 @@ CREATE TABLE parts_3 PARTITION OF parts FOR VALUES IN (3);
 INSERT INTO parts SELECT 1 + n % 3, n, n FROM generate_series(1, 300) n;
 ";
 
-/// The rows of all tables and the names of whatever is broken: what a dump of the schema does not show.
+/// Lists what a schema dump omits: a digest of each table's rows, invalid indexes and partially detached partitions.
 const CONTENT: &str = "
 SELECT coalesce(string_agg(line, E'\\n' ORDER BY line), '') FROM (
   SELECT c.oid::regclass || ' ' || (xpath('/row/t/text()', query_to_xml(format(
@@ -48,7 +48,7 @@ SELECT coalesce(string_agg(line, E'\\n' ORDER BY line), '') FROM (
   UNION ALL SELECT 'half detached ' || inhrelid::regclass FROM pg_inherits WHERE to_jsonb(pg_inherits) ->> 'inhdetachpending' = 'true'
 ) lines";
 
-/// A server with a database, and the state of a group of one.
+/// A server with a database, and the replicated state of a single-node cluster.
 pub struct Stage {
     pub node: Node,
     group: Group,
@@ -56,12 +56,12 @@ pub struct Stage {
     changes: u32,
 }
 
-/// How an agent's life ended.
+/// How an agent's run ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// By its fate.
+    /// The agent crashed as planned.
     Died,
-    /// The rollout has come to an end, or waits for an operator.
+    /// The rollout has finished, or waits for an operator.
     Rests(RolloutPhase),
 }
 
@@ -91,7 +91,7 @@ impl Stage {
         stage
     }
 
-    /// Starts the server, as a primary on a new timeline.
+    /// Starts the server and promotes it to a new timeline.
     async fn start(&mut self) {
         self.node.pg.start(&conf(None)).await.unwrap();
         self.node.until_standby(|_| true).await;
@@ -119,7 +119,7 @@ impl Stage {
         }
     }
 
-    /// Somebody who is there while an agent lives.
+    /// Returns a client that can act while an agent runs.
     pub fn visitor(&self) -> Visitor {
         Visitor {
             server: self.node.pg.clone(),
@@ -132,17 +132,17 @@ impl Stage {
         RequestId(format!("change-{}", self.changes))
     }
 
-    /// Asks the server, as its superuser.
+    /// Runs `sql` as the superuser.
     pub async fn ask(&self, sql: &str) -> Vec<Vec<Option<String>>> {
         self.visitor().ask(sql).await
     }
 
-    /// Makes everything as it was in the beginning.
+    /// Restores the initial schema, data and rollout state.
     pub async fn reset(&self) {
-        // A rollout that failed would wait for an operator, and the next one for it.
+        // A failed rollout would wait for an operator and block the next one.
         self.group
             .change(|state| state.rollouts = agent_core::cluster::Rollouts::default());
-        // What an agent that died has left running would wait for us, or we for it.
+        // Sessions left by a crashed agent would conflict with the locks of the reset.
         let left = "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE application_name = 'pgctl-rollout'";
         let old =
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'pgctl-rollout'";
@@ -151,10 +151,10 @@ impl Stage {
         self.ask(SETUP).await;
     }
 
-    /// The schema, and what is in it.
+    /// Returns the schema and a digest of the data.
     pub async fn picture(&self) -> String {
         let dump = self.session().dump(DATABASE).await.unwrap();
-        // Newer servers put a random word around it.
+        // Newer versions of `pg_dump` wrap the dump in a random key.
         let schema: Vec<&str> = dump
             .lines()
             .filter(|line| !line.starts_with("\\restrict") && !line.starts_with("\\unrestrict"))
@@ -167,7 +167,7 @@ impl Stage {
         )
     }
 
-    /// The steps of a script, as `pgctl ddl apply` would send them.
+    /// Plans a script into the steps that `pgctl ddl apply` would send.
     pub async fn plan(&self, script: &str) -> Vec<RolloutStep> {
         let dump = self.session().dump(DATABASE).await.unwrap();
         let options = PlanOptions {
@@ -183,9 +183,9 @@ impl Stage {
         steps.into_iter().map(kept).collect()
     }
 
-    /// Orders a rollout.
+    /// Starts a rollout.
     pub fn order(&mut self, steps: &[RolloutStep]) {
-        // Several batches: there is more to die in.
+        // Short batches give more points at which to crash.
         let limits = RolloutLimits {
             batch_ms: 2,
             ..RolloutLimits::default()
@@ -193,7 +193,7 @@ impl Stage {
         self.order_within(steps, limits, CancelOnly::default());
     }
 
-    /// Orders a rollout that goes about it in a certain way.
+    /// Starts a rollout with the given limits and cancellation filter.
     pub fn order_within(&mut self, steps: &[RolloutStep], limits: RolloutLimits, cancel_only: CancelOnly) {
         self.changes += 1;
         let plan = RolloutPlan {
@@ -211,7 +211,7 @@ impl Stage {
         self.group.change(|state| state.apply(&command)).unwrap();
     }
 
-    /// Orders that it be undone; `false`: that is refused.
+    /// Requests an abort with undo. Returns whether it was accepted.
     pub fn order_undo(&self) -> bool {
         self.visitor().abort(true)
     }
@@ -225,7 +225,7 @@ impl Stage {
             .unwrap_or_default()
     }
 
-    /// What is said of the rollout.
+    /// Returns the rollout's status message.
     pub fn message(&self) -> String {
         let state = self.group.state.borrow().clone();
         state
@@ -236,7 +236,7 @@ impl Stage {
             .unwrap_or_default()
     }
 
-    /// One agent's life.
+    /// Runs an agent until it crashes, or the rollout finishes or fails.
     pub async fn live(&mut self, fate: &Arc<Fate>) -> End {
         let epoch = self.group.state.borrow().epoch;
         let server = MortalServer {

@@ -1,4 +1,4 @@
-//! Who else is there while an agent lives: an operator, and programs that use the database.
+//! The other parties during a rollout: an operator, and applications that use the database.
 
 use super::mortal::Group;
 use super::stage::DATABASE;
@@ -24,7 +24,7 @@ impl Visitor {
             .unwrap()
     }
 
-    /// Asks the server, as its superuser.
+    /// Runs `sql` as the superuser.
     pub async fn ask(&self, sql: &str) -> SqlRows {
         let session = self.session(SqlRole::Agent).await;
         session
@@ -33,7 +33,7 @@ impl Visitor {
             .unwrap_or_else(|error| panic!("{sql}: {error:?}"))
     }
 
-    /// The first value of the answer.
+    /// Returns the first value of the result.
     pub async fn one(&self, sql: &str) -> String {
         let rows = self.ask(sql).await;
         rows.first()
@@ -41,7 +41,7 @@ impl Visitor {
             .unwrap_or_default()
     }
 
-    /// Waits until the server says yes.
+    /// Waits until `sql` returns true.
     pub async fn until(&self, sql: &str) {
         let begun = Instant::now();
         while self.one(sql).await != "t" {
@@ -50,7 +50,7 @@ impl Visitor {
         }
     }
 
-    /// A program's session, in a transaction in which it has done that.
+    /// Opens an application's session, and runs `sql` in a transaction that stays open.
     pub async fn program(&self, application: &str, sql: &str) -> Box<dyn SqlSession> {
         let session = self.session(SqlRole::Rollout).await;
         let begin = format!("SET application_name = '{application}'; BEGIN; {sql}");
@@ -58,7 +58,7 @@ impl Visitor {
         session
     }
 
-    /// Orders an abort; `false`: that is refused.
+    /// Requests an abort. Returns whether it was accepted.
     pub fn abort(&self, undo: bool) -> bool {
         let id = self.rollout.clone();
         let command = Command::Rollout {

@@ -36,7 +36,8 @@ fn admin(file: &Path) -> Credentials {
     Credentials::open(file, Who::Admin("Ann B.".to_owned())).expect("usable")
 }
 
-/// Who the server says that the client is, if both let each other in, as seen by a byte that came back.
+/// Connects `client` to `server` and sends one byte back, to confirm that both sides accepted. Returns the caller that
+/// the server identified.
 async fn meet(client: &Credentials, server: &Credentials) -> Result<Caller, String> {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound");
@@ -44,7 +45,7 @@ async fn meet(client: &Credentials, server: &Credentials) -> Result<Caller, Stri
         let (stream, _) = listener.accept().await.expect("a connection");
         let (mut stream, caller) = server.accept(stream).await.map_err(|error| error.to_string())?;
         stream.write_all(b"!").await.map_err(|error| error.to_string())?;
-        // Until the other side has read it.
+        // Keep the connection open until the client has read the byte.
         let _ = stream.read(&mut [0]).await;
         Ok::<_, String>(caller)
     };
@@ -66,7 +67,7 @@ async fn meet(client: &Credentials, server: &Credentials) -> Result<Caller, Stri
 async fn agents_and_admins_of_one_secret_know_each_other() {
     let files = Files::new();
     let own = files.secret("own");
-    let caller = meet(&agent(&own), &agent(&own)).await.expect("let in");
+    let caller = meet(&agent(&own), &agent(&own)).await.expect("accepted");
     assert_eq!(caller.role, Role::Agent);
     let caller = meet(&admin(&own), &agent(&own)).await.expect("let in");
     assert_eq!(caller.to_string(), "annb (admin)");
@@ -94,7 +95,7 @@ async fn check_released(commit: &str) {
     }
 }
 
-/// Files of an authority of people's own, with a certificate of that name.
+/// Writes the files of an external PKI, with a certificate for `name`.
 fn pki(
     files: &Files,
     authority: &(rcgen::Certificate, rcgen::Issuer<'static, rcgen::KeyPair>),
@@ -126,26 +127,26 @@ async fn agents_know_each_other_by_an_authority_of_peoples_own() {
     let (files, authority) = (Files::new(), own_authority());
     let own = pki(&files, &authority, Caller::AGENT);
     let agent = Credentials::of_pki(own.clone()).expect("usable");
-    let caller = meet(&agent, &agent).await.expect("let in");
+    let caller = meet(&agent, &agent).await.expect("accepted");
     assert_eq!(caller.role, Role::Agent);
-    // A person's file has the three in one.
+    // A user's file contains the certificate, the key and the CA.
     let (there, other) = (Files::new(), own_authority());
     let ann = pki(&there, &authority, "ann.viewer.pgctl.internal");
-    let text = [&ann.certificate, &ann.key, &ann.ca].map(|file| fs::read_to_string(file).expect("there"));
+    let text = [&ann.certificate, &ann.key, &ann.ca].map(|file| fs::read_to_string(file).expect("readable"));
     let ann = admin(&there.write("ann", &text.concat()));
-    let caller = meet(&ann, &agent).await.expect("let in");
+    let caller = meet(&ann, &agent).await.expect("accepted");
     assert_eq!(caller.to_string(), "ann (viewer)");
     let stranger = Credentials::of_pki(pki(&there, &other, Caller::AGENT)).expect("usable");
     assert!(meet(&stranger, &agent).await.is_err());
-    // Somebody else's certificate makes no agent.
+    // A certificate for another name does not authenticate an agent.
     let wrong = Credentials::of_pki(pki(&there, &authority, "www.example.com")).err();
     let wrong = wrong.expect("refused").to_string();
     assert!(wrong.contains(Caller::AGENT), "{wrong}");
-    // Renewed while it is used.
+    // Renew the certificate while it is in use.
     assert!(!agent.refresh().expect("usable"));
     fs::write(&own.certificate, "half a file").expect("written");
     assert!(agent.refresh().is_err());
-    assert!(meet(&agent, &agent).await.is_ok(), "what was there goes on");
+    assert!(meet(&agent, &agent).await.is_ok(), "the previous certificate remains in use");
     pki(&files, &authority, Caller::AGENT);
     assert!(agent.refresh().expect("usable"));
     assert!(meet(&agent, &agent).await.is_ok());
@@ -166,14 +167,14 @@ async fn an_access_has_its_role_and_its_end_and_stands_for_no_agent() {
     let access = |role, until| files.write("access", &grant(&own, "bob", role, until).expect("granted"));
     let later = SystemTime::UNIX_EPOCH + Duration::from_secs(50_000_000_000);
     let file = access(Role::Operator, later);
-    let caller = meet(&admin(&file), &agent(&own)).await.expect("let in");
+    let caller = meet(&admin(&file), &agent(&own)).await.expect("accepted");
     assert_eq!(
         (caller.role, caller.name.as_deref()),
         (Role::Operator, Some("bob"))
     );
     assert!(
         Credentials::open(&file, Who::Agent).is_err(),
-        "no agent runs on it"
+        "an agent cannot use a user credential"
     );
     let over = SystemTime::UNIX_EPOCH + Duration::from_secs(1);
     let file = access(Role::Operator, over);
@@ -201,20 +202,20 @@ async fn a_secret_is_replaced_step_by_step_and_each_step_lets_the_steps_beside_i
     for (at, step) in steps.iter().enumerate().skip(1) {
         let late = files.write("second", &steps[at - 1]);
         assert_eq!(late, behind);
-        // A file system's clock may be coarse: the length or the time has to differ.
+        // File timestamps may be coarse, so make the length differ.
         fs::write(&file, format!("{step}\n# step {}", "x".repeat(at))).expect("writable");
         assert!(ahead.refresh().expect("usable"));
-        assert!(!ahead.refresh().expect("usable"), "it has been read");
+        assert!(!ahead.refresh().expect("usable"), "the file is unchanged");
         let late = agent(&late);
-        meet(&ahead, &late).await.expect("the one behind lets it in");
-        meet(&late, &ahead).await.expect("the one ahead lets it in");
+        meet(&ahead, &late).await.expect("the agent on the previous step accepts");
+        meet(&late, &ahead).await.expect("the agent on the next step accepts");
     }
     fs::write(&file, "rubbish").expect("writable");
     assert!(ahead.refresh().is_err());
     let late = files.write("second", &steps[3]);
     meet(&ahead, &agent(&late))
         .await
-        .expect("what was there before goes on");
+        .expect("the previous secret remains in use");
 }
 
 #[tokio::test]
@@ -225,7 +226,7 @@ async fn who_speaks_no_tls_is_told_apart() {
     let address = listener.local_addr().expect("bound");
     let answer = async {
         let (mut stream, _) = listener.accept().await.expect("a connection");
-        // The settings of an HTTP/2 server, which speaks first.
+        // The SETTINGS frame that a plaintext HTTP/2 server sends first.
         stream
             .write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0])
             .await

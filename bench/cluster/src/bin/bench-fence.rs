@@ -1,5 +1,5 @@
-//! How long a fence takes on a machine that has something else to do: a primary with many sessions loses its lease while
-//! every core is busy. The budget is `F` of docs/safety.md, section 2.
+//! Measures how long fencing takes on a loaded machine. A primary with many sessions loses its lease while every core
+//! is busy. The budget is `F` in section 2 of `docs/safety.md`.
 
 #![allow(
     clippy::print_stdout,
@@ -16,9 +16,9 @@ use clap::Parser;
 use lab::{Cluster, DEADLINE, Lab, Node, Target, Writer, WriterOptions, wait_until};
 use nix::sys::signal::Signal;
 
-/// What the agent says when every process of its server has ended.
+/// The agent's log message once all of the server's processes have exited.
 const FENCED: &str = "the server was fenced";
-/// What its guard says.
+/// The guard's corresponding log message.
 const GUARDED: &str = "processes of the server in ";
 
 /// Measures how long a server's end takes after its lease.
@@ -75,7 +75,7 @@ async fn measure(args: &Args) -> Result<()> {
         wait_until("all clients are connected", 2 * DEADLINE, || async {
             let count = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend'";
             let found: u32 = lab::sql::value(node.pg_address()?, count).await?.parse()?;
-            ensure!(found >= args.sessions, "{found} are");
+            ensure!(found >= args.sessions, "only {found} clients are connected");
             Ok(())
         })
         .await?;
@@ -85,7 +85,7 @@ async fn measure(args: &Args) -> Result<()> {
             told(node, FENCED, "took=").len(),
             told(node, GUARDED, GUARDED).len(),
         );
-        // Nobody confirms its lease any more.
+        // Freeze the other agents, so that the primary cannot renew its lease.
         let others: Vec<&Node> = cluster
             .nodes()
             .iter()
@@ -95,7 +95,7 @@ async fn measure(args: &Args) -> Result<()> {
             other.signal_agent(Signal::SIGSTOP)?;
         }
         let fenced = wait_until("the server was fenced", DEADLINE, || async {
-            ensure!(told(node, FENCED, "took=").len() > before.0, "nobody says so");
+            ensure!(told(node, FENCED, "took=").len() > before.0, "the agent has not logged a fence");
             Ok(())
         })
         .await;
@@ -105,7 +105,7 @@ async fn measure(args: &Args) -> Result<()> {
         }
         fenced?;
         let agent = told(node, FENCED, "took=").get(before.0).copied();
-        let agent = agent.context("a time")?;
+        let agent = agent.context("the fence message has no duration")?;
         by_agent.push(agent);
         powerless.extend(told(node, FENCED, "powerless=").get(before.0));
         by_guard.extend(told(node, GUARDED, GUARDED).get(before.1));
@@ -127,7 +127,8 @@ fn show(what: &str, mut times: Vec<Duration>) {
     }
 }
 
-/// The times in the lines of a node's log that hold `what`, as Rust writes them: each is the word behind `before`.
+/// Parses the duration that follows `before` in each line of the node's log that contains `what`. The format is that of
+/// `Duration`'s `Debug` output.
 fn told(node: &Node, what: &str, before: &str) -> Vec<Duration> {
     let log = std::fs::read(node.log_path()).unwrap_or_default();
     let log = String::from_utf8_lossy(&log);
@@ -148,7 +149,7 @@ fn told(node: &Node, what: &str, before: &str) -> Vec<Duration> {
         .collect()
 }
 
-/// Threads that use a core up each, until it is dropped.
+/// Threads that each keep one core busy until this value is dropped.
 struct Busy(Arc<AtomicBool>);
 
 impl Busy {

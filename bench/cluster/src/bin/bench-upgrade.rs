@@ -1,4 +1,5 @@
-//! How long clients cannot write while they are led to another major version and back; and what they would wait for `pg_upgrade`.
+//! Measures the write downtime of a major upgrade's cutover and rollback, and compares it with the downtime of
+//! `pg_upgrade`.
 
 #![allow(
     clippy::print_stdout,
@@ -63,7 +64,7 @@ async fn main() -> ExitCode {
     }
 }
 
-/// The same content for either way.
+/// Returns the SQL that creates the same data for both upgrade methods.
 fn content(rows: u64) -> String {
     format!(
         "CREATE TABLE goods (id bigint PRIMARY KEY, note text NOT NULL); \
@@ -146,7 +147,7 @@ async fn measure(args: &Args) -> Result<()> {
     };
     let options = WriterOptions {
         clients: args.clients,
-        // Clients of a pooler wait, and do not look for another server.
+        // A pooler's clients wait instead of searching for another server.
         statement: if args.pooled {
             DEADLINE
         } else {
@@ -227,7 +228,7 @@ async fn status(cluster: &Cluster) -> Result<Value> {
     Ok(told["upgrade"].clone())
 }
 
-/// The longest time without an acknowledged row around each change of side.
+/// Returns the longest time without an acknowledged row around each cutover, in milliseconds.
 fn gaps(history: &History, moments: &[(Mono, Mono)]) -> Vec<u64> {
     let gaps = moments
         .iter()
@@ -236,7 +237,7 @@ fn gaps(history: &History, moments: &[(Mono, Mono)]) -> Vec<u64> {
         .collect()
 }
 
-/// The value that so many per cent do not exceed.
+/// Returns the nearest-rank percentile.
 fn at_part(values: &[u64], percent: usize) -> Option<u64> {
     let mut sorted = values.to_vec();
     sorted.sort_unstable();
@@ -244,7 +245,8 @@ fn at_part(values: &[u64], percent: usize) -> Option<u64> {
     sorted.get(at).copied()
 }
 
-/// The stop that `pg_upgrade --link` means for a single server with the same content: from its shutdown until the new one takes a row.
+/// Measures the downtime of `pg_upgrade --link` for a single server with the same data, from shutdown until the new
+/// server accepts a write.
 async fn offline(old: &Path, new: &Path, rows: u64) -> Result<Duration> {
     let lab = Lab::new()?;
     let mut host = lab.host("offline")?;
@@ -256,7 +258,7 @@ async fn offline(old: &Path, new: &Path, rows: u64) -> Result<Duration> {
     let (old_data, new_data) = (path("old"), path("new"));
     let run = |program: PathBuf, arguments: &[&str]| host.output(user, &program, arguments);
     for (bin, data) in [(old, &old_data), (new, &new_data)] {
-        // As the agent makes them: the two must agree.
+        // Use the agent's `initdb` options. `pg_upgrade` requires both clusters to match.
         let arguments = [
             "--pgdata",
             data,

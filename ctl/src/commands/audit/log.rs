@@ -1,4 +1,4 @@
-//! `pgctl audit log`: who has asked the agents for what.
+//! `pgctl audit log`: shows which users sent which requests to the agents.
 
 use crate::commands::Frame;
 use crate::failure::Failure;
@@ -30,7 +30,7 @@ pub struct Args {
 
 #[derive(Serialize)]
 struct Line<'a> {
-    /// The agent that was asked.
+    /// The node whose agent received the request.
     node: &'a str,
     #[serde(flatten)]
     visit: Visit,

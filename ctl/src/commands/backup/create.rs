@@ -1,4 +1,4 @@
-//! `pgctl backup create`
+//! `pgctl backup create`: starts a base backup and reports its progress.
 
 use crate::cli::Globals;
 use crate::commands::through::Through;
@@ -84,7 +84,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     })
 }
 
-/// Names in the order of time, and never two the same.
+/// Generates a backup ID that sorts by time, with a random suffix to avoid collisions.
 pub fn id() -> String {
     let now = repository::show_time(crate::wall_time::now_ms());
     let digits: String = now.chars().filter(char::is_ascii_digit).take(14).collect();

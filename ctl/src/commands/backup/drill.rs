@@ -1,4 +1,4 @@
-//! `pgctl backup drill`
+//! `pgctl backup drill`: runs a restore drill and reports its result.
 
 use super::create::id;
 use crate::cli::Globals;

@@ -1,4 +1,4 @@
-//! `pgctl backup expire`
+//! `pgctl backup expire`: applies the retention policy of each repository.
 
 use super::schedule;
 use crate::cli::Globals;
@@ -40,7 +40,7 @@ pub struct Args {
     which: Which,
 }
 
-/// What lies beside the backups, in words.
+/// Display names for the repository objects other than backups and WAL.
 const BESIDE: [(Sort, &str); 5] = [
     (Sort::Quarantine, "quarantined objects"),
     (Sort::Diverged, "diverged WAL files"),
@@ -120,7 +120,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     }
 }
 
-/// The policy of the command line, where there is one; otherwise the repository's.
+/// Returns the policy given on the command line, or else the repository's configured policy.
 fn policy(args: &Args, opened: &Opened) -> Result<Option<Policy>, Failure> {
     let calendar = [args.daily, args.weekly, args.monthly, args.yearly];
     let given = args.last.is_some() || args.within.is_some() || calendar.iter().any(Option::is_some);

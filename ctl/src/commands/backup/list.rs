@@ -1,4 +1,4 @@
-//! `pgctl backup list` and `show`
+//! `pgctl backup list` and `pgctl backup show`.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, text_or_dash};
@@ -11,11 +11,11 @@ use repository::{
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// A backup as it is shown.
+/// A backup as printed by `list` and `show`.
 #[derive(Serialize)]
 struct Shown<'a> {
     id: &'a str,
-    /// complete, waiting-for-wal, or broken: what it is an increment of is not there any more
+    /// `complete`, `waiting-for-wal`, or `broken` if a backup that it depends on is missing.
     state: &'a str,
     node: &'a str,
     from_standby: bool,
@@ -29,13 +29,13 @@ struct Shown<'a> {
     parts: usize,
     server_version: u32,
     missing_wal: Vec<Hole>,
-    /// Those outside of the data directory, with the bytes that this backup has of each.
+    /// Tablespaces outside the data directory, with their size in this backup.
     tablespaces: &'a [Tablespace],
-    /// The backup that it is an increment of.
+    /// For an incremental backup, the backup on which it is based.
     parent: Option<&'a str>,
-    /// When retention may delete it.
+    /// The earliest time at which retention may delete the backup.
     expires_unix_ms: Option<i64>,
-    /// When a restore of it was last proven.
+    /// The time of the last successful restore drill.
     proven_unix_ms: Option<i64>,
     pins: Vec<Pin>,
     damaged_pages: bool,
@@ -43,7 +43,7 @@ struct Shown<'a> {
     warning: Option<String>,
 }
 
-/// What lies beside the backups.
+/// Deletion marks, pins and drill results, which are stored separately from the backups.
 struct Notes {
     going: BTreeMap<String, i64>,
     pins: Vec<Pin>,
@@ -62,7 +62,7 @@ impl Notes {
 }
 
 impl Shown<'_> {
-    /// In a few words, for the table.
+    /// Returns the text of the NOTE column.
     fn note(&self) -> String {
         let mut notes = Vec::new();
         if self.damaged_pages {

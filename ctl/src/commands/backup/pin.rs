@@ -1,4 +1,4 @@
-//! `pgctl backup pin` and `unpin`
+//! `pgctl backup pin` and `pgctl backup unpin`.
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -51,7 +51,7 @@ struct Unpinned {
     taken_off: usize,
 }
 
-/// In every repository of the file that has the backup.
+/// Pins the backup in every configured repository that has it.
 pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
     let until_ms = to_come("--until", args.until.as_deref())?;
     let mine = Pin {

@@ -1,4 +1,4 @@
-//! `pgctl backup schedule show`
+//! `pgctl backup schedule show`: prints the scheduled jobs and their recent results.
 
 use crate::cli::Globals;
 use crate::failure::Failure;
@@ -10,14 +10,14 @@ use proto::archive::{ScheduleReply, ScheduleRequest, ScheduledWork, WorkRecord};
 use std::time::Duration;
 
 const WITHIN: Duration = Duration::from_secs(5);
-/// How many of the ended ones a table shows.
+/// The number of finished runs that the table shows.
 const SHOWN: usize = 10;
 
 pub async fn show(globals: &Globals) -> Result<(), Failure> {
     print(globals.output, &asked(globals).await?)
 }
 
-/// What the cluster has given to a node, by name: backups among it that are not finished yet.
+/// Returns the IDs of the running jobs, which include unfinished backups.
 pub async fn under_way(globals: &Globals) -> Result<Vec<String>, Failure> {
     let work = asked(globals).await?.work.into_iter();
     Ok(work.filter_map(|work| Some(work.running?.id)).collect())

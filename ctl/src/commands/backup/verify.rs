@@ -1,4 +1,4 @@
-//! `pgctl backup verify`
+//! `pgctl backup verify`: verifies repositories and optionally repairs them.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, Meter, bytes};
@@ -110,7 +110,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     })
 }
 
-/// What a damaged repository is mended from: every repository of the file, also where one was named.
+/// Returns the repair sources: all configured repositories, even if only one is being verified.
 async fn sources(args: &Args, opened: &[Opened]) -> Result<Vec<Repository>, Failure> {
     if !args.repair {
         return Ok(Vec::new());

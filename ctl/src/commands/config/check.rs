@@ -1,3 +1,5 @@
+//! `pgctl config check`: validates settings and the lease timing constraints.
+
 use super::super::Frame;
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -6,7 +8,7 @@ use agent_core::cluster::Settings;
 use agent_core::timing::TimingProfile;
 use proto::control::{Assignment, CheckSettingsRequest, SettingsCheck, TimingCheck};
 
-/// Asks the cluster what it would say of `assignments`.
+/// Asks an agent to validate `assignments` against the current settings.
 pub async fn online(frame: &Frame, assignments: Vec<Assignment>) -> Result<(), Failure> {
     let request = CheckSettingsRequest { assignments };
     let ask = async |mut client: Client| client.check_settings(request.clone()).await;
@@ -14,7 +16,7 @@ pub async fn online(frame: &Frame, assignments: Vec<Assignment>) -> Result<(), F
     finish(frame.format, &check)
 }
 
-/// Works out the same from a profile and the defaults, here.
+/// Validates `assignments` locally, against a timing profile and the default settings.
 pub fn offline(format: Format, profile: &str, assignments: &[Assignment]) -> Result<(), Failure> {
     let Some(profile) = TimingProfile::ALL
         .into_iter()

@@ -1,3 +1,5 @@
+//! `pgctl config edit`: edits the cluster settings in a text editor.
+
 use super::super::Frame;
 use super::{change, read, report};
 use crate::failure::Failure;
@@ -11,7 +13,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Opens the settings in an editor, and carries out what was changed.
+/// Opens the settings in an editor, and applies the changes after confirmation.
 pub async fn run(frame: &Frame, yes: bool) -> Result<(), Failure> {
     let before = read(frame).await?;
     let file = TemporaryFile::create(&page(&before))?;
@@ -36,7 +38,7 @@ pub async fn run(frame: &Frame, yes: bool) -> Result<(), Failure> {
     report(frame, &changed)
 }
 
-/// The settings as lines of `key = value`, each under what it is for.
+/// Formats the settings as `key = value` lines, each preceded by its description.
 fn page(settings: &Settings) -> String {
     let mut page = format!(
         "# Cluster settings, version {}. Only changed lines are applied.\n",
@@ -49,9 +51,9 @@ fn page(settings: &Settings) -> String {
             "\n# {}\n# Allowed: {}; default: {}",
             setting.doc, setting.allowed, setting.default
         );
-        // `custom` says that no profile fits: it is no value to go back to.
+        // `custom` means that no profile matches. It cannot be assigned, so the line is commented out.
         let hidden = if setting.value == "custom" { "# " } else { "" };
-        // Access rules stand on a line each.
+        // Each entry of `postgres.hba` and `postgres.ident` gets its own line.
         let mut values = setting.value.split('\n');
         let first = values.next().unwrap_or_default();
         let _ = writeln!(page, "{hidden}{} = {first}", setting.key);
@@ -66,7 +68,8 @@ fn page(settings: &Settings) -> String {
     page
 }
 
-/// What differs from `before`, in the order of the page: a profile first, then single terms over it.
+/// Returns the assignments that differ from `before`. They keep the file's order, so that individual timing parameters
+/// override the profile.
 fn changes(before: &Settings, edited: &str) -> Result<Vec<Assignment>, Failure> {
     let mut wanted: Vec<(String, String)> = Vec::new();
     for (index, line) in edited.lines().enumerate() {
@@ -82,7 +85,7 @@ fn changes(before: &Settings, edited: &str) -> Result<Vec<Assignment>, Failure> 
         };
         let key = key.trim();
         let is_rule = matches!(key, "postgres.hba" | "postgres.ident");
-        // A rule may have quoted names in it.
+        // Keep the quotes in `pg_hba.conf` and `pg_ident.conf` entries, which may contain quoted names.
         let value = match is_rule {
             true => value.trim(),
             false => value.trim().trim_matches('"'),
@@ -122,7 +125,7 @@ fn edit(path: &Path) -> Result<(), Failure> {
     let editor = variable("VISUAL")
         .or_else(|| variable("EDITOR"))
         .unwrap_or_else(|| "vi".to_owned());
-    // An editor may come with options, such as `code --wait`.
+    // The editor command may include options, such as `code --wait`.
     let mut words = editor.split_whitespace();
     let program = words.next().unwrap_or("vi");
     match Command::new(program).args(words).arg(path).status() {
@@ -143,7 +146,7 @@ fn failed(path: &Path, error: &std::io::Error) -> Failure {
     ))
 }
 
-/// A file for one editing, gone afterwards.
+/// A temporary file that is deleted on drop.
 struct TemporaryFile {
     path: PathBuf,
 }
@@ -164,7 +167,7 @@ impl TemporaryFile {
 
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
-        // What is left in a temporary directory does no harm.
+        // A leftover file in the temporary directory is harmless.
         let _ = std::fs::remove_file(&self.path);
     }
 }

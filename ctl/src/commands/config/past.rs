@@ -1,4 +1,4 @@
-//! Versions of the settings: what was changed when and by whom, what differs, and the way back.
+//! `pgctl config history`, `diff` and `rollback`: work with earlier versions of the settings.
 
 use super::super::Frame;
 use super::{change, read, report};
@@ -38,7 +38,7 @@ pub async fn history(frame: &Frame) -> Result<(), Failure> {
         let before = at.checked_sub(1).map(|at| &past.versions[at].settings);
         let changes = match before {
             Some(before) => SettingChange::between(before, &version.settings),
-            // What there was before is not known.
+            // The oldest retained version has no predecessor to compare with.
             None => SettingChange::between(&nothing, &nothing),
         };
         let changes: Vec<String> = changes.iter().map(ToString::to_string).collect();
@@ -52,7 +52,8 @@ pub async fn history(frame: &Frame) -> Result<(), Failure> {
     output::table(&["VERSION", "SINCE", "BY", "CHANGED"], rows)
 }
 
-/// What differs between two versions; without the second, between the first and now.
+/// Prints the differences between two versions. By default, `to` is the newest version and `from` the one before the
+/// newest.
 pub async fn diff(frame: &Frame, from: Option<u64>, to: Option<u64>) -> Result<(), Failure> {
     let past = past(frame).await?;
     let newest = past.versions.last().map_or(0, |version| version.version);
@@ -73,7 +74,7 @@ pub async fn diff(frame: &Frame, from: Option<u64>, to: Option<u64>) -> Result<(
     }
 }
 
-/// Makes the settings what they were, as a new version.
+/// Restores the settings of an earlier version, as a new version.
 pub async fn rollback(frame: &Frame, to: u64, yes: bool) -> Result<(), Failure> {
     let past = past(frame).await?;
     let wanted = version(&past, to)?;
@@ -101,7 +102,7 @@ pub async fn rollback(frame: &Frame, to: u64, yes: bool) -> Result<(), Failure> 
     report(frame, &changed)
 }
 
-/// One of PostgreSQL's own, which may be set or not.
+/// Returns whether `key` is a PostgreSQL parameter. Unlike pgctl's own settings, it may be absent from a version.
 fn is_servers(key: &str) -> bool {
     key.starts_with("postgres.")
 }

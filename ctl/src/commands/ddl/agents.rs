@@ -1,4 +1,4 @@
-//! Asking agents about rollouts.
+//! Helpers for calling the agents' rollout service.
 
 use crate::cli::Globals;
 use crate::failure::Failure;
@@ -9,13 +9,13 @@ use std::time::Duration;
 use tonic::Response;
 use tonic::transport::Channel;
 
-/// The largest answer: the schema of a database as SQL.
+/// The maximum response size. The largest response is a database's schema dump.
 const ANSWER_MAX: usize = 64 << 20;
 
-/// A client of one agent.
+/// A client for one agent's rollout service.
 pub type Client = RolloutClient<Channel>;
 
-/// Asks one agent after the other until one answers.
+/// Tries each agent in turn until one responds.
 pub async fn ask<T>(
     session: &Session,
     intent: Intent,
@@ -30,7 +30,7 @@ pub fn patient(globals: &Globals) -> Result<Session, Failure> {
     Ok(globals.session()?.at_least(NO_TIMEOUT))
 }
 
-/// How the rollout stands; from the agent that carries it out, where that can be reached, for it alone knows what it is doing.
+/// Returns the rollout's status. It prefers the executing agent, which alone has the live progress.
 pub async fn status(session: &Session) -> Result<Status, Failure> {
     let status = ask(session, Intent::Read, async |mut client| {
         client.get_status(StatusRequest {}).await

@@ -1,4 +1,4 @@
-//! `pgctl ddl apply`: begins a rollout and tells of it.
+//! `pgctl ddl apply`: starts a rollout and reports its progress.
 
 use super::agents::{self, ask};
 use super::planning::{self, Scripts};
@@ -14,7 +14,7 @@ use proto::rollout::{Limits, Plan, StartRequest, Status};
 use std::time::{Duration, Instant};
 
 const LOOK_AGAIN: Duration = Duration::from_millis(300);
-/// How long nobody may answer before the outcome counts as unknown; the rollout goes on all the same.
+/// How long the agents may be unresponsive before the outcome is reported as unknown. The rollout itself continues.
 const SILENCE: Duration = Duration::from_secs(120);
 
 /// Apply a schema change in resumable steps that survive failovers
@@ -66,7 +66,7 @@ pub struct Manner {
     yes: bool,
 }
 
-/// Whose sessions may be cancelled.
+/// Selects the blocking sessions that may be canceled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Cancelled {
     Role(String),
@@ -87,7 +87,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     begin(globals, name, database, &planned.steps, &args.manner).await
 }
 
-/// Shows the steps, asks, begins, and looks on.
+/// Prints the steps, asks for confirmation, starts the rollout, and follows it unless `--detach` is set.
 pub async fn begin(
     globals: &Globals,
     name: &str,
@@ -131,7 +131,7 @@ pub async fn begin(
     finish(globals.output, &end)
 }
 
-/// What is asked before anything is done. It names what others will feel, for it is the last thing that is read.
+/// Builds the confirmation prompt. It repeats the dangers, because it is the last text that the operator reads.
 fn question(steps: &[Step], database: &str) -> String {
     let count = match steps.len() {
         1 => "this step".to_owned(),
@@ -151,7 +151,7 @@ fn question(steps: &[Step], database: &str) -> String {
     format!("{dangers}:\n  {named}\nRun {count} in database \"{database}\" anyway?")
 }
 
-/// Looks on until the rollout ends or waits for an operator.
+/// Prints progress until the rollout finishes, fails or is aborted.
 async fn follow(session: &Session, id: &str) -> Result<Status, Failure> {
     let mut last = String::new();
     let mut heard = Instant::now();
@@ -170,12 +170,12 @@ async fn follow(session: &Session, id: &str) -> Result<Status, Failure> {
                 }
                 String::new()
             }
-            // Another one has begun since; or this agent has yet to hear of ours.
+            // Either another rollout has started since, or this agent has not seen this rollout yet.
             Ok(_) => match rollout::ended(session, id).await {
                 Some(ended) => return Ok(ended),
                 None => "the agents have no record of the rollout".to_owned(),
             },
-            // An agent that dies, or a failover: the rollout goes on when there is a primary again.
+            // The agent may have crashed, or a failover is in progress. The rollout resumes once there is a primary.
             Err(failure) => failure.message(),
         };
         if heard.elapsed() > SILENCE {

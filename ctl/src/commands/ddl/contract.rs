@@ -1,4 +1,4 @@
-//! `pgctl ddl contract`: leaves one version of a schema.
+//! `pgctl ddl contract`: removes the old or the new version of a schema.
 
 use super::apply::{self, Manner};
 use super::{agents, expand, versions};

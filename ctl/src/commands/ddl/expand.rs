@@ -1,4 +1,4 @@
-//! `pgctl ddl expand`: opens a new version of a schema beside the old one.
+//! `pgctl ddl expand`: opens a new schema version alongside the old one.
 
 use super::apply::{self, Manner};
 use super::{agents, files, planning, versions};
@@ -59,7 +59,7 @@ struct Shown<'a> {
     steps: Vec<ShownStep<'a>>,
 }
 
-/// A step as it is shown before it is carried out.
+/// A step in the JSON output of `--plan`.
 #[derive(Serialize)]
 pub struct ShownStep<'a> {
     sql: &'a [String],
@@ -118,7 +118,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     apply::begin(globals, &name, &args.database, &steps, &args.manner).await
 }
 
-/// Says all that stands in the way.
+/// Prints each error that blocks the change, and returns a usage failure.
 pub fn refused(refusals: Vec<String>) -> Failure {
     for refusal in &refusals {
         eprintln!("pgctl: {}", plain(refusal));

@@ -1,4 +1,5 @@
-//! The files to judge: in the order given, a directory's in the order in which migrations are run.
+//! Collects and reads SQL files. Paths keep their command-line order, and the files of a directory are sorted in
+//! migration order.
 
 use crate::failure::Failure;
 use crate::output::plain;
@@ -8,13 +9,13 @@ use std::collections::{BTreeSet, HashMap};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-/// A file that was read, or why not.
+/// A file's path, with its text or the error from reading it.
 pub struct Source {
     pub path: String,
     pub text: Result<String, Unread>,
 }
 
-/// Why a file was not read, and at which of its lines, from 1.
+/// The reason why a file could not be read, and the 1-based line.
 pub struct Unread {
     pub line: usize,
     pub why: String,
@@ -35,18 +36,20 @@ impl std::fmt::Display for Unread {
     }
 }
 
-/// What was found under the paths given.
+/// The files found under the given paths.
 #[derive(Default)]
 pub struct Found {
     pub sources: Vec<Source>,
-    /// What takes a migration back, and was not read.
+    /// Down migrations, which were not read.
     pub left_out: Vec<String>,
-    /// Files that their tool runs without a transaction: it is told so beside them.
+    /// Files that an accompanying metadata file marks as non-transactional.
     pub alone: BTreeSet<String>,
 }
 
-/// Reads every file, `-` for standard input. What takes a migration back is read only where nothing else is asked for: it is in
-/// directories, and `*.sql` names it beside the others.
+/// Reads all paths, with `-` for standard input.
+///
+/// Down migrations are read only if no other path is given, because directories and `*.sql` globs include them together
+/// with the up migrations.
 pub fn read(paths: &[PathBuf]) -> Found {
     let mut found = Found::default();
     let back: Vec<bool> = paths.iter().map(|path| !path.is_dir() && is_back(path)).collect();
@@ -89,7 +92,7 @@ pub fn read(paths: &[PathBuf]) -> Found {
     found
 }
 
-/// Whether a file beside a script says that it runs without a transaction: Diesel's, or Flyway's.
+/// Returns whether a Diesel or Flyway metadata file disables the script's transaction.
 fn runs_alone(script: &Path) -> bool {
     let flyway = PathBuf::from(format!("{}.conf", script.display()));
     let beside = [
@@ -106,10 +109,11 @@ fn runs_alone(script: &Path) -> bool {
     })
 }
 
-/// How far above a folder Sqitch's plan is looked for: `deploy` may be in a folder of its own, and have folders in it.
+/// The number of directory levels searched for `sqitch.plan`. `deploy` may be nested below the plan and may have
+/// subdirectories.
 const ABOVE_MAX: usize = 4;
 
-/// Sqitch runs the scripts in `deploy` in the order of its plan; those in `verify` change nothing.
+/// Sorts Sqitch's `deploy` scripts in plan order, and drops the `verify` scripts, which change nothing.
 fn in_the_order_of_sqitch(directory: &Path, scripts: &mut Vec<PathBuf>) {
     let Ok(top) = directory.canonicalize() else { return };
     let change = |script: &PathBuf| change(&top.join(script.strip_prefix(directory).ok()?));
@@ -126,14 +130,14 @@ fn in_the_order_of_sqitch(directory: &Path, scripts: &mut Vec<PathBuf>) {
         .map(|(at, name)| (name, at))
         .collect();
     scripts.retain(|script| !script.iter().any(|part| part == "verify"));
-    // A stable order: what is in no plan stays behind.
+    // Scripts that are not in the plan come last, in their existing order.
     scripts.sort_by_key(|script| {
         let place = change(script).and_then(|name| planned.get(&name).copied());
         place.unwrap_or(usize::MAX)
     });
 }
 
-/// The change that a script of Sqitch's deploys: its path behind `deploy`, without the ending.
+/// Returns the name of the Sqitch change that a script deploys: its path after `deploy`, without the extension.
 fn change(script: &Path) -> Option<String> {
     let parts: Vec<&str> = script.iter().filter_map(|part| part.to_str()).collect();
     let deploy = parts.iter().rposition(|part| *part == "deploy")?;
@@ -141,7 +145,7 @@ fn change(script: &Path) -> Option<String> {
     Some(name.strip_suffix(".sql").unwrap_or(&name).to_owned())
 }
 
-/// The texts of scripts that are to be carried out; says on standard error which parts are not.
+/// Returns the path and text of each script to run. Skipped down migrations are reported on standard error.
 pub fn texts(paths: &[PathBuf]) -> Result<Vec<(String, String)>, Failure> {
     let found = read(paths);
     for path in &found.left_out {
@@ -177,7 +181,7 @@ fn walk(directory: &Path, scripts: &mut Vec<PathBuf>, left_out: &mut Vec<String>
         .collect::<Result<_, _>>()?;
     entries.sort_by(|left, right| order(name(left), name(right)).then_with(|| left.cmp(right)));
     for path in entries {
-        // A link to a directory may lead round in a circle.
+        // Do not follow symbolic links to directories, which could form a cycle.
         let folder = path.is_dir() && !path.is_symlink();
         let script = path
             .extension()
@@ -212,7 +216,7 @@ pub fn source(path: &Path) -> Source {
     }
 }
 
-/// No more than shows that it is too much: a dump of data may be larger than the memory.
+/// Reads at most one byte more than the size limit, because a data dump may be larger than memory.
 fn bounded(from: impl Read) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     from.take(ddl::text::BYTES_MAX as u64 + 1)

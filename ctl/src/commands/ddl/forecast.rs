@@ -1,41 +1,42 @@
-//! How long a step takes and what it writes: rough, from sizes and from rates that any disk of today reaches.
+//! Estimates a step's duration and WAL volume from table sizes and conservative disk throughput.
 
 use ddl::model::shown;
 use ddl::plan::{Class, Step};
 use proto::rollout::{SchemaReply, TableFacts, Traced};
 use serde::Serialize;
 
-/// Bytes a second: read from beginning to end; written anew with all indexes; built into an index.
+/// Throughput of a sequential scan, in bytes per second. The next two are the rates of a table rewrite and of an index
+/// build.
 const SCAN_RATE: u64 = 200 << 20;
 const REWRITE_RATE: u64 = 40 << 20;
 const INDEX_RATE: u64 = 50 << 20;
-/// Rows a second that a backfill changes.
+/// Rows per second that a backfill updates.
 const BACKFILL_RATE: u64 = 10_000;
-/// What standbys replay a second.
+/// Bytes of WAL per second that a standby replays.
 const REPLAY_RATE: u64 = 50 << 20;
-/// WAL of one changed row, bytes: the row, its indexes, and whole pages now and then.
+/// Bytes of WAL per updated row, including index entries and occasional full-page images.
 const BACKFILL_WAL: u64 = 400;
 
-/// What is expected of a step.
+/// The estimated cost of a step.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Forecast {
-    /// Of the tables that it reads or writes whole.
+    /// The size of the tables that the step scans or rewrites.
     pub bytes: u64,
     pub rows: u64,
-    /// Rough.
+    /// The approximate duration.
     pub seconds: u64,
     pub wal_bytes: u64,
-    /// How far standbys may fall behind by it, seconds.
+    /// The replication lag that the step may cause.
     pub replica_lag_seconds: u64,
-    /// How long others cannot write, or read, if it is carried out as it stands; 0 where nobody is stopped for longer than an instant.
+    /// How long other sessions are blocked. 0 if they are blocked only briefly.
     pub stops_others_seconds: u64,
-    /// What standbys feel besides.
+    /// A description of other effects on standbys.
     pub standbys: String,
-    /// It cannot be taken back.
+    /// Whether the step cannot be undone.
     pub irreversible: bool,
 }
 
-/// The forecast of one step.
+/// Estimates the cost of one step, using the trace if there is one.
 pub fn of(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> Forecast {
     let size = |name: &str| schema.tables.iter().find(|table| table.table == shown(name));
     let sum = |names: &[String], of: fn(&TableFacts) -> u64| {
@@ -77,7 +78,7 @@ pub fn of(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> Forecas
             let bytes = size(table).map_or(0, |table| table.bytes);
             forecast.bytes = bytes;
             forecast.rows = size(table).map_or(0, |table| table.rows);
-            // Read twice, and a third of it written as an index.
+            // The table is scanned twice, and the index is assumed to be a third of its size.
             forecast.seconds = 2 * bytes / SCAN_RATE + bytes / 3 / INDEX_RATE;
             forecast.wal_bytes = bytes / 3;
         }

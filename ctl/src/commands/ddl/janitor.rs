@@ -1,4 +1,4 @@
-//! `pgctl ddl janitor`: what earlier changes have left behind.
+//! `pgctl ddl janitor`: finds and repairs leftovers of earlier schema changes.
 
 use super::agents::{self, ask};
 use crate::cli::Globals;
@@ -47,7 +47,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let primary = cluster.members.iter().find(|member| member.holder);
     let primary = primary
         .ok_or_else(|| Failure::refused("no-primary", "the cluster has no primary; see `pgctl explain`"))?;
-    // A validation may read for hours.
+    // Validating a constraint may take hours.
     let primary = session.only_with(primary.peer.clone(), std::time::Duration::from_secs(24 * 3600));
     let repaired = look(&primary, &args.database, true).await?;
     show(globals.output, &repaired)

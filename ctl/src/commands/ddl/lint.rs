@@ -1,4 +1,4 @@
-//! `pgctl ddl lint`: judges SQL without a server.
+//! `pgctl ddl lint`: analyzes SQL files without a server.
 
 use super::files::{self, Source};
 use super::planning::with_stack;
@@ -12,7 +12,7 @@ use ddl::verdict::Severity;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// The configuration that is looked for in the current directory.
+/// The default configuration file, in the current directory.
 const CONFIG: &str = ".pgctl-ddl.toml";
 
 /// Check SQL scripts for locks, table rewrites and scans, without connecting to a server
@@ -148,13 +148,13 @@ pub fn run(format: output::Format, args: &Args) -> Result<ExitCode, Failure> {
     }))
 }
 
-/// How many files are in front of the one that `since` names: by its path, or the end of it.
+/// Returns the number of files before the one that `since` names, by full path or path suffix.
 fn deployed(since: &str, texts: &[(String, String)]) -> Result<usize, Failure> {
     let is = |path: &str| {
         let before = path.strip_suffix(since.trim_end_matches('/'));
         before.is_some_and(|before| before.is_empty() || before.ends_with('/'))
     };
-    // Of Diesel and Prisma the folder has the name.
+    // With Diesel and Prisma, the directory carries the migration's name.
     let named = |path: &str| is(path) || Path::new(path).parent().and_then(Path::to_str).is_some_and(is);
     texts.iter().position(|(path, _)| named(path)).ok_or_else(|| {
         Failure::usage(format!(
@@ -195,7 +195,7 @@ fn options(args: &Args) -> Result<Options, Failure> {
     Ok(options)
 }
 
-/// The schema that `--schema` names. What is no schema would make the linter sure of what it does not know.
+/// Loads the `--schema` file. Other input is rejected, because the linter would treat it as a complete schema.
 fn schema(path: &Path) -> Result<Catalog, Failure> {
     let path_shown = path.display();
     let dump = files::source(path)

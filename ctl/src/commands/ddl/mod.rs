@@ -1,4 +1,4 @@
-//! `pgctl ddl`: schema changes.
+//! `pgctl ddl`: checks, plans and applies schema changes.
 
 mod agents;
 mod apply;

@@ -1,4 +1,4 @@
-//! `pgctl ddl plan`: what a rollout would do, on the cluster's own schema.
+//! `pgctl ddl plan`: shows what a rollout would do on the cluster's current schema.
 
 use super::agents::{self, ask};
 use super::forecast::{self, Forecast};
@@ -57,7 +57,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
 struct Shown {
     name: String,
     database: String,
-    /// Whose schema it was judged by, and where it was traced; empty where it was not.
+    /// The node that supplied the schema. `traced_on` is the node that ran the trace, or empty if there was none.
     schema_of: String,
     traced_on: String,
     server_version: u32,
@@ -70,21 +70,21 @@ struct ShownStep {
     line: usize,
     sql: Vec<String>,
     class: &'static str,
-    /// How it is taken up again after a failure at any point.
+    /// How the step is resumed after an interruption.
     resumed: &'static str,
     undo: Vec<String>,
-    /// By relation.
+    /// The lock mode on each relation.
     locks: std::collections::BTreeMap<String, String>,
     waits_without_limit: bool,
     rewrites: Vec<String>,
     scans: Vec<String>,
-    /// Where text and server disagree; the server is right.
+    /// Differences between the static analysis and the trace. The trace is authoritative.
     differences: Vec<String>,
     said_by_the_server: Vec<String>,
     error: String,
     not_traced: String,
     rewritten: bool,
-    /// What is going on in the cluster that the step would meet.
+    /// Current activity in the cluster that would affect the step.
     warnings: Vec<String>,
     findings: Vec<ShownFinding>,
     forecast: Forecast,
@@ -173,7 +173,7 @@ fn shown_step(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> Sho
     }
 }
 
-/// H81: a vacuum against wraparound is not cancelled by who waits for it.
+/// Warns about running anti-wraparound vacuums, which are not canceled when another session waits for their lock (H81).
 fn warnings(step: &Step, schema: &SchemaReply) -> Vec<String> {
     let vacuumed = schema.tables.iter().filter(|table| {
         table.wraparound_vacuum

@@ -1,4 +1,4 @@
-//! Scripts, a schema and what is made of them: for `plan` and for `apply`.
+//! Turns scripts and the cluster's schema into rollout steps, for `plan` and `apply`.
 
 use super::agents::{self, ask};
 use super::files;
@@ -13,7 +13,7 @@ use proto::rollout as wire;
 use proto::rollout::{SchemaReply, SchemaRequest};
 use std::path::PathBuf;
 
-/// The parser calls itself for each level of nesting; this is enough for the longest statement that it is given.
+/// The parser recurses once per nesting level. This stack size is enough for the longest statement that it accepts.
 const STACK_BYTES: usize = 512 << 20;
 
 #[derive(Debug, clap::Args)]
@@ -32,14 +32,14 @@ pub struct Scripts {
     pub transaction: bool,
 }
 
-/// What was made of scripts.
+/// The planned steps, with the schema that they were planned against.
 pub struct Planned {
     pub name: String,
     pub schema: SchemaReply,
     pub steps: Vec<Step>,
 }
 
-/// Reads the scripts and the schema, and cuts steps.
+/// Reads the scripts, fetches the schema from an agent, and plans the steps.
 pub async fn plan(globals: &Globals, scripts: &Scripts) -> Result<Planned, Failure> {
     let texts = files::texts(&scripts.paths)?;
     let session = agents::patient(globals)?;
@@ -86,7 +86,7 @@ pub async fn plan(globals: &Globals, scripts: &Scripts) -> Result<Planned, Failu
     Ok(Planned { name, schema, steps })
 }
 
-/// Does what the parser needs room for.
+/// Runs `work` on a thread whose stack is large enough for the parser.
 pub fn with_stack<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
     std::thread::Builder::new()
         .stack_size(STACK_BYTES)
@@ -100,7 +100,7 @@ pub fn with_stack<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
         })
 }
 
-/// Tells of steps before they are carried out.
+/// Prints the numbered steps on standard error.
 pub fn say(steps: &[Step]) {
     for (number, step) in steps.iter().enumerate() {
         let safer = if step.rewritten { " (safer form)" } else { "" };
@@ -112,7 +112,7 @@ pub fn say(steps: &[Step]) {
     }
 }
 
-/// What is dangerous in steps, with their numbers.
+/// Returns the findings of danger severity, each with its 1-based step number.
 pub fn dangers(steps: &[Step]) -> impl Iterator<Item = (usize, &Finding)> {
     steps.iter().enumerate().flat_map(|(at, step)| {
         let dangers = step
@@ -123,7 +123,7 @@ pub fn dangers(steps: &[Step]) -> impl Iterator<Item = (usize, &Finding)> {
     })
 }
 
-/// Steps as agents take them.
+/// Converts steps to their gRPC form.
 pub fn sent(steps: &[Step]) -> Vec<wire::Step> {
     let steps = steps.iter().map(|step| wire::Step {
         sql: step.sql.clone(),

@@ -114,7 +114,7 @@ pub async fn history(globals: &Globals) -> Result<(), Failure> {
     )
 }
 
-/// How a rollout ended that is not the last one any more; `None` where it is not known to have ended.
+/// Looks up a finished rollout in the history. Returns `None` if it is not there.
 pub async fn ended(session: &Session, id: &str) -> Option<Status> {
     let asked = async |mut client: agents::Client| client.history(HistoryRequest {}).await;
     let reply = ask(session, Intent::Read, asked).await.ok()?;
@@ -136,7 +136,7 @@ pub async fn ended(session: &Session, id: &str) -> Option<Status> {
     })
 }
 
-/// Prints how a rollout stands.
+/// Prints the status of a rollout.
 pub fn show(format: Format, status: &Status) -> Result<(), Failure> {
     if format == Format::Json {
         return output::json(status);
@@ -209,7 +209,7 @@ pub fn show(format: Format, status: &Status) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Who is cancelled.
+/// Describes which blocking sessions the rollout cancels.
 fn cancelling(limits: &Limits) -> String {
     let roles = limits.cancel_roles.iter().map(|name| format!("role {name}"));
     let applications = limits
@@ -227,7 +227,7 @@ fn cancelling(limits: &Limits) -> String {
     )
 }
 
-/// What is going on, on one line.
+/// Summarizes the rollout's progress in one line.
 pub fn line(status: &Status) -> String {
     let Some(rollout) = &status.rollout else {
         return "no rollout".to_owned();

@@ -1,4 +1,4 @@
-//! `pgctl ddl versions`: which versions of the schema there are, and when each was last used.
+//! `pgctl ddl versions`: lists the schema versions and when each was last written to.
 
 use super::agents::{self, ask};
 use crate::cli::Globals;
@@ -57,7 +57,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     output::table(&headings, rows)
 }
 
-/// What a table's new version has that its old one does not.
+/// Summarizes how a table's new version differs from the old one.
 fn changed(table: &ddl::expand::Table) -> String {
     let mut parts = Vec::new();
     if table.name != table.new_name {
@@ -94,7 +94,7 @@ fn second(unix: Option<i64>) -> String {
         .map_or_else(|| "-".to_owned(), |second| utc(second.saturating_mul(1000)))
 }
 
-/// Asks an agent, and reads its answer.
+/// Fetches the facts about `tables` and the schema versions from an agent.
 pub async fn look(
     session: &Session,
     database: &str,
@@ -119,7 +119,7 @@ pub async fn look(
     Ok((facts, versions))
 }
 
-/// The primary's agent alone: a standby may not have heard yet of what has just been done.
+/// Returns a session with only the primary's agent, because a standby may not have replayed the latest change yet.
 pub async fn primary(session: &Session) -> Result<Session, Failure> {
     let cluster = session.cluster().await?;
     let primary = cluster.members.iter().find(|member| member.holder);

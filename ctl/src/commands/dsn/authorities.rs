@@ -1,4 +1,4 @@
-//! The file by which clients know the cluster's servers.
+//! Maintains the CA certificate file with which clients verify the cluster's servers.
 
 use crate::commands::Frame;
 use crate::failure::Failure;

@@ -1,4 +1,4 @@
-//! The forms that drivers take which do not use libpq.
+//! Formats connection strings for drivers that do not use libpq.
 
 use super::{
     CONNECT_TIMEOUT, Role, Wanted, absolute, attributes, escaped, escaped_host, in_uri, uri, uri_with,
@@ -45,7 +45,7 @@ pub(super) fn string(driver: Driver, hosts: &[(String, String)], args: &Wanted) 
     }
 }
 
-/// Behavior that no connection string can give this driver.
+/// Returns warnings about behavior that this driver cannot provide with any connection string.
 pub(super) fn warnings(driver: Driver, role: Role) -> Vec<&'static str> {
     let mut warnings = Vec::new();
     if driver == Driver::Asyncpg {
@@ -114,7 +114,7 @@ fn dotnet(hosts: &[(String, String)], args: &Wanted) -> String {
     words.collect::<Vec<_>>().join(";")
 }
 
-/// As ADO.NET quotes what would end a value.
+/// Quotes a value for ADO.NET if it contains special characters.
 fn in_quotes(value: String) -> String {
     let odd = |c: char| matches!(c, ';' | '=' | '\'' | '"') || c.is_whitespace() || c.is_control();
     match value.contains(odd) {

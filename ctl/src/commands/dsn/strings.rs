@@ -1,4 +1,5 @@
-//! What a connection string says, and what holds beside it.
+//! `pgctl dsn parse` and `pgctl dsn explain`: show the options in a connection string, and those that come from
+//! defaults and the environment.
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -19,7 +20,7 @@ struct Explained {
 #[derive(Serialize)]
 struct Explanation {
     keyword: &'static str,
-    /// `null` where it is a secret.
+    /// `None` if the value is a secret.
     value: Option<String>,
     origin: String,
 }

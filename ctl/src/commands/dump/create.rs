@@ -1,4 +1,4 @@
-//! `pgctl dump create`
+//! `pgctl dump create`: starts logical dumps on a node and reports their progress.
 
 use crate::cli::Globals;
 use crate::commands::backup::create::id;

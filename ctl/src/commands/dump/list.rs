@@ -1,4 +1,4 @@
-//! `pgctl dump list`
+//! `pgctl dump list`: lists the dumps in a repository.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};

@@ -1,4 +1,4 @@
-//! `pgctl dump restore`
+//! `pgctl dump restore`: writes a dump to a file, or loads it into a database.
 
 use crate::failure::Failure;
 use crate::new_file::NewFile;
@@ -48,14 +48,14 @@ pub struct Args {
     which: Which,
 }
 
-/// What was done, for programs.
+/// The JSON output of the command.
 #[derive(Serialize)]
 struct Restored<'a> {
     dump: &'a str,
-    /// Empty for the globals.
+    /// Empty for a dump of global objects.
     database: &'a str,
     bytes: u64,
-    /// Where it was written; none if it was loaded.
+    /// The output file, or `None` if the dump was loaded into a database.
     file: Option<&'a Path>,
     #[serde(flatten)]
     report: Report,
@@ -146,7 +146,7 @@ fn written(format: Format, dump: &Dump, path: &Path) -> Result<(), Failure> {
     ))
 }
 
-/// Into a file that is not there yet, durably.
+/// Writes the dump durably to a new file.
 async fn write(repository: &Repository, dump: &Dump, path: &Path) -> Result<(), Failure> {
     let mut file = NewFile::create(path, 0o600)?;
     read_dump(repository, dump, |piece| file.write(piece))
@@ -155,7 +155,7 @@ async fn write(repository: &Repository, dump: &Dump, path: &Path) -> Result<(), 
     file.finish()
 }
 
-/// A folder of its own below the one that was given; it goes with the value.
+/// A private temporary directory, which is removed on drop.
 struct Work(PathBuf);
 
 impl Work {
@@ -270,7 +270,7 @@ fn requested<'a>(toc: &'a Toc, args: &Args) -> Result<Vec<&'a Entry>, Failure> {
     Ok(tables)
 }
 
-/// What the server's program says is no JSON.
+/// With `-o json`, sends the program's output to standard error, so that standard output stays valid JSON.
 fn keep_apart(format: Format, command: &mut Command) {
     if format == Format::Json {
         command.stdout(std::io::stderr());

@@ -1,11 +1,12 @@
-//! A Patroni configuration file. Whatever is imported is taken out of it, so that the rest can be listed.
+//! Reads Patroni's YAML configuration. Each imported setting is removed from the document, so that the remainder can be
+//! listed as not imported.
 
 use serde_json::{Map, Value, json};
 use yaml_rust2::{Yaml, YamlLoader};
 
 type Table = Map<String, Value>;
 
-/// Why something of Patroni's has no counterpart, by the beginning of its name.
+/// The reasons why Patroni settings have no counterpart, by path prefix.
 const REASONS: [(&str, &str); 28] = [
     ("etcd", "pgctl has built-in Raft and needs no external DCS"),
     ("etcd3", "pgctl has built-in Raft and needs no external DCS"),
@@ -79,7 +80,7 @@ const REASONS: [(&str, &str); 28] = [
     ("tags.clonefrom", "the clone source is chosen automatically"),
 ];
 
-/// One document.
+/// Parses the first YAML document in `text`.
 pub(super) fn read(text: &str) -> Result<Value, String> {
     let documents = YamlLoader::load_from_str(text).map_err(|error| format!("invalid YAML: {error}"))?;
     let document = documents.first().ok_or("file is empty")?;
@@ -114,7 +115,7 @@ fn value(yaml: &Yaml) -> Value {
     }
 }
 
-/// A scalar as a configuration file has it.
+/// Formats a scalar as a configuration value. Booleans become `on` or `off`.
 pub(super) fn text_of(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
@@ -124,7 +125,7 @@ pub(super) fn text_of(value: &Value) -> Option<String> {
     }
 }
 
-/// Takes what is at `path` out of a document.
+/// Removes and returns the value at the dotted `path`.
 pub(super) fn take(document: &mut Value, path: &str) -> Option<Value> {
     let (folder, name) = path.rsplit_once('.').unwrap_or(("", path));
     let mut at = document;
@@ -166,18 +167,18 @@ pub(super) fn take_lines(document: &mut Value, path: &str) -> Vec<String> {
     }
 }
 
-/// A text as TOML has it.
+/// Quotes a string for TOML.
 pub(super) fn quoted(text: &str) -> String {
     toml::Value::String(text.to_owned()).to_string()
 }
 
-/// What is left in a document: each value's path, with the reason that is known for it.
+/// Appends to `found` the path of each value that remains in the document, with the reason why it was not imported.
 pub(super) fn left(document: &Value, path: &str, found: &mut Vec<String>) {
     let reason = REASONS.iter().find(|(prefix, _)| {
         let rest = path.strip_prefix(prefix);
         rest.is_some_and(|rest| rest.is_empty() || prefix.ends_with('_') || rest.starts_with('.'))
     });
-    // A table is told as a whole, unless there is more to say of what is in it.
+    // Report a table as a whole, unless one of its entries has a more specific reason.
     let inside = format!("{path}.");
     let deeper = REASONS.iter().any(|(prefix, _)| prefix.starts_with(&inside));
     match (document, reason) {

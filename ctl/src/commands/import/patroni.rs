@@ -31,7 +31,8 @@ impl Imported {
         }
     }
 
-    /// Takes the parameters of a `postgresql` section that the agent would use, and the socket directories.
+    /// Removes the parameters from a `postgresql` section. Returns those that the agent would use, and the socket
+    /// directories.
     fn parameters(&mut self, document: &mut Value) -> (Vec<(String, String)>, Option<String>) {
         let mut all = take_table(document, "postgresql.parameters");
         all.extend(take_table(document, "postgresql.recovery_conf"));
@@ -50,11 +51,11 @@ impl Imported {
 
 struct Node {
     name: String,
-    /// How other nodes reach its machine.
+    /// The address at which other nodes reach this node's machine.
     host: String,
-    /// How many earlier nodes are on the same machine.
+    /// The number of earlier nodes on the same machine.
     neighbors: usize,
-    /// Relative paths are taken as relative to its file.
+    /// The directory of the node's Patroni file, against which relative paths are resolved.
     directory: PathBuf,
     document: Value,
 }
@@ -65,7 +66,7 @@ impl Node {
     }
 }
 
-/// What all nodes have in common.
+/// The settings that all node files share.
 struct Shared {
     scope: String,
     members: String,
@@ -85,7 +86,7 @@ fn with_port(address: &str, default: &str) -> String {
     format!("{host}:{}", port.unwrap_or(default))
 }
 
-/// Keeps the characters that pgctl allows in a name.
+/// Replaces the characters that pgctl does not allow in a name with `-`, and truncates the result.
 fn valid_name(given: &str, also: &[char], length: usize) -> String {
     let keep = |c: char| {
         if c.is_ascii_alphanumeric() || also.contains(&c) {
@@ -161,7 +162,7 @@ pub fn import(documents: Vec<(PathBuf, Value)>, dynamic: Option<Value>) -> Resul
     if scope != *given {
         imported.change(format!("scope: \"{given}\" becomes \"{scope}\""));
     }
-    // Patroni reads it only once, when the cluster is created.
+    // Patroni reads `bootstrap.dcs` only when it creates the cluster, so the dynamic configuration takes precedence.
     let initial: Vec<Value> = nodes
         .iter_mut()
         .filter_map(|node| take(&mut node.document, "bootstrap.dcs"))

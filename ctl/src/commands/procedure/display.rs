@@ -1,4 +1,4 @@
-//! The text of procedures and their progress.
+//! Formats procedures and their progress.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, or_dash};

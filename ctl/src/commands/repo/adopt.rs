@@ -1,4 +1,4 @@
-//! `pgctl repo adopt`
+//! `pgctl repo adopt`: recreates a lost `repository.json`, or reinitializes a lost repository.
 
 use crate::cli::Globals;
 use crate::commands::wal::status::ask;
@@ -117,7 +117,7 @@ fn question(config: &RepositoryConfig) -> String {
     )
 }
 
-/// Under which ids the agents know it.
+/// Asks the agents for the IDs that they have recorded for this repository.
 async fn known_ids(globals: &Globals, name: &str) -> Vec<String> {
     let session = globals.session().ok();
     let members = match &session {

@@ -1,4 +1,4 @@
-//! `pgctl repo copy`
+//! `pgctl repo copy`: copies missing objects from one repository to another.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, Meter, bytes};
@@ -8,7 +8,7 @@ use repository::{Copied, Repository, copy};
 use serde::Serialize;
 use std::path::PathBuf;
 
-/// How many things that were left out are named to a person.
+/// The maximum number of skipped objects listed in text output.
 const NAMED: usize = 20;
 
 #[derive(Debug, clap::Args)]

@@ -1,4 +1,4 @@
-//! `pgctl repo inspect`
+//! `pgctl repo inspect`: summarizes the contents of repositories.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, or_dash};

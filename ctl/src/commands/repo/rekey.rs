@@ -1,4 +1,4 @@
-//! `pgctl repo rekey`
+//! `pgctl repo rekey`: re-encrypts a repository's data keys with a new key.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, Meter};
@@ -20,7 +20,7 @@ pub async fn run(format: Format, which: &Which, old_key_file: &Path) -> Result<(
     let shown = old_key_file.display();
     let text = limits::read_to_string(old_key_file)
         .map_err(|error| Failure::usage(format!("could not read key file \"{shown}\": {error}")))?;
-    // What was found is not told: it may be most of a key.
+    // Do not include the file's contents in the error, because they may be most of a key.
     let old = Secret::parse(&text).ok_or_else(|| {
         Failure::usage(format!(
             "invalid key in file \"{shown}\": expected 64 hexadecimal digits"

@@ -1,4 +1,4 @@
-//! `pgctl repo take-over`
+//! `pgctl repo take-over`: transfers ownership of an archive to another cluster.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
@@ -10,7 +10,7 @@ use serde::Serialize;
 #[derive(Serialize)]
 struct Taken {
     repository: String,
-    /// Whose it was; empty if nobody had claimed it.
+    /// The previous owner's cluster ID, or empty if the archive had no owner.
     from: String,
     by: String,
     taken: bool,

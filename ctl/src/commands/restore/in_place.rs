@@ -1,4 +1,5 @@
-//! The whole cluster goes back to a point in time.
+//! Point-in-time recovery of the running cluster: `pgctl restore --in-place`, `--step`, `--commit`, `--abort` and
+//! `--status`.
 
 use super::{Args, target};
 use crate::cli::Globals;
@@ -14,10 +15,10 @@ use proto::control::{Cluster, Member};
 use repository::Target;
 use std::time::{Duration, Instant};
 
-/// An order is committed, or refused, within this time.
+/// The time within which a request is committed or rejected.
 const ANSWER: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(500);
-/// For how long agents may be silent while it is watched how a restore goes on.
+/// How long the agents may be unreachable while the restore is followed.
 const SILENCE: Duration = Duration::from_secs(60);
 /// How long the cluster may reject writes while no node is recovering.
 const SERVES: Duration = Duration::from_secs(120);
@@ -162,7 +163,8 @@ fn wire(args: &Args) -> Result<RestoreClusterTarget, Failure> {
     })
 }
 
-/// How it stands, by the agent that knows most: one that has just started is behind.
+/// Returns the restore status from the agent with the highest applied log index. An agent that has just started may be
+/// behind.
 async fn newest(session: &Session, cluster: &Cluster) -> Result<RestoreClusterReply, Failure> {
     let mut asking = tokio::task::JoinSet::new();
     for member in cluster.members.clone() {
@@ -188,7 +190,7 @@ async fn newest(session: &Session, cluster: &Cluster) -> Result<RestoreClusterRe
     newest.ok_or(Failure::Unreachable { tried })
 }
 
-/// Asks whichever agent answers.
+/// Sends the request to the first agent that responds.
 async fn ask(
     session: &Session,
     cluster: &Cluster,
@@ -227,7 +229,7 @@ async fn ask_one(
     })
 }
 
-/// Until it can be read, or somebody has ended it.
+/// Prints progress until the restored server is ready for inspection or the restore has ended.
 async fn follow(globals: &Globals, session: &Session, cluster: &Cluster) -> Result<(), Failure> {
     let mut told = String::new();
     let mut heard = Instant::now();
@@ -251,7 +253,7 @@ async fn follow(globals: &Globals, session: &Session, cluster: &Cluster) -> Resu
     }
 }
 
-/// Until the cluster takes writes again.
+/// Waits until the cluster accepts writes again.
 async fn serve(globals: &Globals, session: &Session) -> Result<(), Failure> {
     let mut wait = RecoveryWait::new(SERVES);
     loop {

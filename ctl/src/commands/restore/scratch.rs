@@ -1,4 +1,4 @@
-//! A restored server that is thrown away.
+//! A temporary server, restored from a backup so that data can be extracted from it.
 
 use super::account::Account;
 use super::{Args, planned, restore, tablespaces};
@@ -11,14 +11,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// The number in the name of its socket.
+/// The port number, which appears only in the socket's name.
 pub(super) const PORT: u16 = 5432;
 const ACCESS: &str = "pgctl-scratch-hba.conf";
 const POLL: Duration = Duration::from_millis(200);
-/// How long it may take to end by itself.
+/// The number of polls to wait for a shutdown before the server is killed.
 const ENDS_WITHIN: u32 = 50;
 
-/// No network, little memory, and nothing that need survive a crash.
+/// Returns settings that disable TCP and durability and use little memory.
 pub(super) fn settings(data: &Path) -> Vec<(&'static str, String)> {
     let text = str::to_owned;
     vec![
@@ -35,7 +35,7 @@ pub(super) fn settings(data: &Path) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// The folder, and the server in it. Both go with the value.
+/// A temporary directory and the server that runs in it. On drop, the server is stopped and the directory is removed.
 pub(super) struct Scratch {
     folder: PathBuf,
     server: Option<Child>,
@@ -44,7 +44,7 @@ pub(super) struct Scratch {
 }
 
 impl Scratch {
-    /// Restores a backup into a folder of its own below `below`, and recovers it to the target.
+    /// Restores a backup into a new directory under `below`, and recovers it to the target.
     pub(super) async fn restore(args: &Args, below: &Path) -> Result<Scratch, Failure> {
         let opened = args.which.open().await?;
         let found = planned(args, &opened).await?;
@@ -87,7 +87,7 @@ impl Scratch {
             ..args.clone()
         };
         let data = folder.join("data");
-        // All of them go with the folder.
+        // Put all tablespaces in the temporary directory, so that they are removed with it.
         let places = tablespaces::below(&folder.join("tablespaces"), &found)?;
         tablespaces::check(&own, &data, &found, &places)?;
         // Only the server's account can reach the socket directory.
@@ -98,7 +98,7 @@ impl Scratch {
         Ok(scratch)
     }
 
-    /// One of the server's programs.
+    /// Returns the path of a PostgreSQL binary.
     pub(super) fn program(&self, name: &str) -> PathBuf {
         match &self.bin_dir {
             Some(folder) => folder.join(name),
@@ -106,7 +106,6 @@ impl Scratch {
         }
     }
 
-    /// Where the socket is.
     pub(super) fn socket_dir(&self) -> &Path {
         &self.folder
     }
@@ -163,7 +162,7 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         if let Some(server) = &mut self.server {
-            // Nothing that it has is needed: it is told to end at once, and killed if it does not.
+            // The data is disposable, so request an immediate shutdown, and kill the server if it does not exit.
             let _ = Command::new("kill")
                 .arg("-QUIT")
                 .arg(server.id().to_string())

@@ -1,4 +1,4 @@
-//! One table, or one database, as it was.
+//! Extracts tables or a database from a temporary point-in-time restore (`pgctl restore --scratch`).
 
 use super::Args;
 use super::scratch::{PORT, Scratch};
@@ -27,7 +27,7 @@ struct Done {
 
 pub(super) async fn run(format: Format, args: &Args, below: &Path) -> Result<(), Failure> {
     let (database, tables) = what(args)?;
-    // Before an hour's work, and not after it.
+    // Create the output file first, so that a bad path fails before the long restore.
     let file = match &args.dump {
         Some(path) => Some((path, NewFile::create(path, 0o600)?)),
         None => None,
@@ -242,7 +242,7 @@ fn table_option(relation: &Entry) -> OsString {
     )
 }
 
-/// The database, and the tables in it; none means all of it.
+/// Returns the database and its selected tables. An empty list selects the whole database.
 fn what(args: &Args) -> Result<(String, Vec<String>), Failure> {
     if let Some(database) = &args.database {
         return Ok((database.clone(), args.table.clone()));
@@ -272,8 +272,8 @@ fn what(args: &Args) -> Result<(String, Vec<String>), Failure> {
     }
 }
 
-/// The name of the database before the first dot that is not in quotes, without its quotes, and what follows. pg_dump reads the names
-/// of schema and table as SQL does; that of a database it takes as it is.
+/// Splits at the first dot outside quotes, and returns the unquoted database name and the rest. pg_dump parses schema
+/// and table names as SQL, but takes a database name literally.
 fn database_of(table: &str) -> Option<(String, &str)> {
     let Some(quoted) = table.strip_prefix('"') else {
         let (database, rest) = table.split_once('.')?;
@@ -311,7 +311,7 @@ fn load(scratch: &Scratch, mut dump: Command, target: &str, args: &Args) -> Resu
     }
     let loaded = load.arg(format!("--dbname={target}")).stdin(made).status();
     let dumped = dumping.wait();
-    // If the one that loads has ended, the other one could not go on: that is the first thing to say.
+    // Report pg_restore's failure first, because its exit also makes pg_dump fail.
     succeeded("pg_restore", loaded)?;
     succeeded("pg_dump", dumped)
 }

@@ -1,4 +1,4 @@
-//! Where a restore puts the tablespaces, and whether there is room.
+//! Chooses the tablespace locations for a restore, and checks the free disk space.
 
 use super::{Args, Planned};
 use crate::failure::Failure;
@@ -7,7 +7,7 @@ use repository::{Forecast, Placed, Plan, Remap, Room, check_places, room};
 use serde::Serialize;
 use std::path::Path;
 
-/// What would be done.
+/// The JSON output of `--preview`.
 #[derive(Serialize)]
 pub(super) struct Preview {
     #[serde(flatten)]
@@ -15,7 +15,7 @@ pub(super) struct Preview {
     pub forecast: Forecast,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tablespaces: Vec<Placed>,
-    /// By file system; known once it is known where to.
+    /// The required and free space on each file system. Empty without a destination directory.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub rooms: Vec<Room>,
 }
@@ -28,7 +28,7 @@ fn refused(id: &str, message: String, next: &str) -> Failure {
     }
 }
 
-/// Each where it was, or where the operator wants it.
+/// Maps each tablespace to its original location, or to the one given with `--tablespace-map`.
 pub(super) fn place(args: &Args, planned: &Planned) -> Result<Vec<Placed>, Failure> {
     repository::place(&planned.sizes.1, &args.tablespace_map).map_err(|why| {
         refused(
@@ -39,7 +39,7 @@ pub(super) fn place(args: &Args, planned: &Planned) -> Result<Vec<Placed>, Failu
     })
 }
 
-/// All of them in a folder of their own.
+/// Maps all tablespaces to subdirectories of `folder`.
 pub(super) fn below(folder: &Path, planned: &Planned) -> Result<Vec<Placed>, Failure> {
     let spaces = &planned.sizes.1;
     let remaps: Vec<Remap> = spaces
@@ -50,7 +50,7 @@ pub(super) fn below(folder: &Path, planned: &Planned) -> Result<Vec<Placed>, Fai
         .map_err(|why| refused("no-place", why, "Choose a shorter path for --scratch."))
 }
 
-/// Before anything is written: nothing is in the way, and there is room on each file system.
+/// Checks before anything is written that the target locations are usable and that each file system has enough space.
 pub(super) fn check(args: &Args, into: &Path, planned: &Planned, places: &[Placed]) -> Result<(), Failure> {
     if super::is_over_existing(args, into) {
         reject_foreign(args, into, places)?;
@@ -118,7 +118,7 @@ fn reject_foreign(args: &Args, into: &Path, places: &[Placed]) -> Result<(), Fai
     }
 }
 
-/// What is needed and what is free; nothing as long as nobody has said where to.
+/// Returns the required and free space on each file system, or nothing if there is no destination.
 pub(super) fn rooms(into: Option<&Path>, planned: &Planned, places: &[Placed]) -> Result<Vec<Room>, Failure> {
     let Some(into) = into else {
         return Ok(Vec::new());

@@ -1,4 +1,5 @@
-//! The file of `pgctl role apply`, and what has to be true of a server for it: each condition with the statement that makes it so.
+//! Parses the role file of `pgctl role apply` into rules. Each rule is a condition and the statement that establishes
+//! it.
 
 use crate::failure::Failure;
 use agent_core::redact;
@@ -30,13 +31,13 @@ fn public() -> Vec<String> {
 #[serde(deny_unknown_fields)]
 pub struct Login {
     pub may: May,
-    /// All of the file's where none is named.
+    /// Defaults to all databases in the file.
     #[serde(default)]
     pub databases: Vec<String>,
-    /// A time as PostgreSQL reads it.
+    /// The expiration time, in a format that PostgreSQL accepts.
     pub until: Option<String>,
     pub connections: Option<u32>,
-    /// Its first line is the first password; one that is there is not changed.
+    /// A file whose first line is the initial password. An existing password is not changed.
     pub password_file: Option<PathBuf>,
 }
 
@@ -45,19 +46,19 @@ pub struct Login {
 pub enum May {
     Read,
     Write,
-    /// Change the schema: what it makes belongs to the database's role for that.
+    /// May also change the schema. New objects are owned by the database's migrate role.
     Migrate,
     Monitor,
     Backup,
 }
 
-/// One thing that has to be true, and what makes it so.
+/// A required condition, and the statement that establishes it.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// A query for one boolean.
+    /// A query that returns true if the condition is satisfied.
     pub holds: String,
     pub statement: String,
-    /// What people are shown where it holds a secret.
+    /// The text to display instead of a statement that contains a secret.
     pub shown: Option<String>,
 }
 
@@ -87,7 +88,7 @@ impl Wanted {
         Ok(wanted)
     }
 
-    /// What holds for the whole server, in an order in which it can be made so.
+    /// Returns the server-wide rules, in dependency order.
     pub fn of_server(
         &self,
         verifier: impl Fn(&PathBuf) -> Result<String, Failure>,
@@ -148,7 +149,7 @@ impl Wanted {
             of("rolcanlogin", "true"),
             format!("ALTER ROLE {} LOGIN", name(login)),
         ));
-        // Whoever is listed here needs none of that.
+        // Logins in the role file never need administrative attributes.
         let power = "NOSUPERUSER NOCREATEROLE NOCREATEDB NOBYPASSRLS";
         rules.push(rule(
             of(
@@ -184,7 +185,7 @@ impl Wanted {
                     rules.push(member(login, &migrate));
                     rules.push(acts_as(login, database, &migrate));
                 }
-                // They see every database.
+                // These predefined roles apply to every database.
                 May::Monitor => rules.push(member(login, "pg_monitor")),
                 May::Backup => rules.push(member(login, "pg_read_all_data")),
             }
@@ -194,7 +195,7 @@ impl Wanted {
 }
 
 impl Database {
-    /// What holds in the database itself.
+    /// Returns the rules that apply within the database.
     pub fn rules(&self, database: &str) -> Vec<Rule> {
         let [read, write, migrate] = groups(database);
         let mut rules = vec![rule(
@@ -248,7 +249,7 @@ impl Database {
     }
 }
 
-/// The roles of a database: those that read, that also write, and that also change the schema.
+/// Returns the names of a database's read, write and migrate roles. Each includes the privileges of the previous one.
 fn groups(database: &str) -> [String; 3] {
     ["read", "write", "migrate"].map(|may| format!("{database}_{may}"))
 }
@@ -271,7 +272,7 @@ fn member(role: &str, group: &str) -> Rule {
     )
 }
 
-/// What a login makes belongs to the group, so that others may use and change it.
+/// Makes a login's sessions run as the group role, so that the group owns the objects that they create.
 fn acts_as(login: &str, database: &str, group: &str) -> Rule {
     rule(
         format!(
@@ -290,7 +291,7 @@ fn acts_as(login: &str, database: &str, group: &str) -> Rule {
     )
 }
 
-/// Tables and sequences that are made later.
+/// Grants privileges on tables or sequences that are created in the future.
 fn to_come(maker: &str, schema: &str, role: &str, privileges: &str, on: &str) -> Rule {
     let kind = match on {
         "SEQUENCES" => "S",

@@ -30,7 +30,8 @@ pub(super) fn name() -> String {
         .collect()
 }
 
-/// The source address of the route to `member`, or the only address, or that of the default route.
+/// Returns `--address`, or else detects this machine's address: the source address of the route to `member`, the only
+/// address, or that of the default route.
 pub(super) fn address(options: &NodeOptions, member: Option<&str>) -> Result<IpAddr, Failure> {
     // Connecting a UDP socket chooses a route, and sends nothing.
     let source_for = |target: &str| {
@@ -62,7 +63,7 @@ pub(super) fn address(options: &NodeOptions, member: Option<&str>) -> Result<IpA
     })
 }
 
-/// This node's server.
+/// This node's PostgreSQL installation and data directory.
 pub(super) struct Server {
     pub account: User,
     pub data_dir: PathBuf,
@@ -138,7 +139,8 @@ pub(super) fn absolute(path: &Path) -> Result<PathBuf, Failure> {
         .map_err(|error| Failure::usage(format!("invalid path \"{}\": {error}", path.display())))
 }
 
-/// The major version of the data that the node would adopt. Any other content is an error.
+/// Returns the major version of the data directory that the node would adopt, or `None` if it is empty or missing. Any
+/// other content is an error.
 fn existing_version(data_dir: &Path, cluster: Option<&Cluster>) -> Result<Option<u32>, Failure> {
     let unusable = |why: &str| {
         let message = format!("cannot use directory \"{}\": {why}", data_dir.display());

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 const CHECK_WITHIN: Duration = Duration::from_secs(20);
 
-/// Without `cluster`, the node checks only that it reaches itself.
+/// Checks the ports of a new node. Without `cluster`, it checks only that the node can reach itself.
 pub(super) async fn check_ports(
     file: &NodeFile,
     cluster: Option<(&Session, &Cluster)>,

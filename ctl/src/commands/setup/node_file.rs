@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use toml::{Table, Value, toml};
 
-/// `make install` puts it in place of the node's file. Unedited, it describes no node.
+/// The sample `node.toml` that `make install` installs. If it is unedited, the node counts as not set up.
 const SAMPLE: &str = include_str!("../../../../deploy/node.toml");
 const OWN_SUBNETS: &str = "samenet";
 const NO_NETWORK: &str = "none";
@@ -25,7 +25,8 @@ const HEADER: &str = "# Written by pgctl init or join. docs/config.md describes 
 pub(super) struct NodeFile {
     path: PathBuf,
     table: Table,
-    /// Comments would be lost, so a file that an operator has commented is never rewritten.
+    /// Whether pgctl may rewrite the file. A file with an operator's comments is never rewritten, because they would be
+    /// lost.
     is_ours: bool,
 }
 
@@ -38,7 +39,7 @@ fn shown(path: &Path) -> String {
 }
 
 impl NodeFile {
-    /// The file of a node that is already set up. Options that contradict it are an error.
+    /// Loads the file of a node that is already set up. Options that contradict it are an error.
     pub(super) fn existing(
         path: &Path,
         options: &NodeOptions,
@@ -160,7 +161,7 @@ impl NodeFile {
         }
     }
 
-    /// `cluster` is the one to join.
+    /// Builds the file for a new node. `cluster` is the cluster to join, or `None` for the first node.
     pub(super) fn new(
         path: &Path,
         options: &NodeOptions,

@@ -10,7 +10,7 @@ const UNIT: &str = include_str!("../../../../deploy/systemd/pgctl-agent.service"
 const SYSTEMD_RUNS: &str = "/run/systemd/system";
 const UNIT_FILE: &str = "/etc/systemd/system/pgctl-agent.service";
 
-/// The three programs are installed in one directory.
+/// Returns the path of `pgctl-agent` or `pgctl-wal`, which are installed in the same directory as `pgctl`.
 fn program(name: &str) -> Result<PathBuf, Failure> {
     let path = std::env::current_exe()
         .map_err(|error| Failure::local(error.to_string()))?
@@ -49,7 +49,7 @@ pub(super) fn check_config(file: &Path) -> Result<(), Failure> {
     })
 }
 
-/// `cargo install` can put the programs into a private home directory.
+/// Checks that the server's account can access `pgctl-wal`. `cargo install` may put it in a private home directory.
 pub(super) fn check_archive_command() -> Result<(), Failure> {
     let helper = program("pgctl-wal")?;
     os_account::open(&helper).map(drop).map_err(|error| {
@@ -61,7 +61,8 @@ pub(super) fn check_archive_command() -> Result<(), Failure> {
     })
 }
 
-/// After a failover and a reboot, another unit would start the adopted server as a second primary.
+/// Fails if another systemd unit could start the adopted server. After a failover and a reboot, it would become a
+/// second primary.
 pub(super) fn check_no_other_unit() -> Result<(), Failure> {
     if !Path::new(SYSTEMD_RUNS).exists() {
         return Ok(());
@@ -85,7 +86,7 @@ pub(super) fn check_no_other_unit() -> Result<(), Failure> {
     }
 }
 
-/// Returns whether the agent was started.
+/// Starts the agent's service if possible, and returns whether it did.
 pub(super) fn start(options: &Options) -> Result<bool, Failure> {
     if options.no_start {
         return Ok(false);

@@ -18,7 +18,7 @@ pub(super) fn issue(secret_file: &Path) -> Result<String, Failure> {
         .join("."))
 }
 
-/// The content of a credential file: a certificate, its key, and the CA certificates.
+/// Converts a token into the contents of a credential file: a certificate, its key, and the CA certificates.
 pub(super) fn credential(token: &str) -> Result<String, Failure> {
     let blocks: Vec<&str> = token.trim().split('.').collect();
     let is_base64 = |block: &&str| {

@@ -10,7 +10,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(20);
 /// How long the last server gets to come back after every node has moved.
 const SETTLE_WITHIN: Duration = Duration::from_secs(30);
 
-/// The nodes of `old` that do not answer as members of the new cluster yet.
+/// Returns the nodes of `old` that have not yet moved to their original addresses in the new cluster.
 fn waiting<'a>(old: &'a Cluster, now: Option<&Cluster>) -> Vec<&'a str> {
     let new = now.filter(|now| now.system_id != old.system_id);
     let has_moved = |name: &str, peer: &str| {
@@ -28,7 +28,7 @@ fn is_settled(cluster: &Cluster) -> bool {
     cluster.members.iter().any(|it| it.holder) && cluster.members.iter().all(works)
 }
 
-/// `old` is the cluster as it was before the upgrade was finished.
+/// Waits until all nodes have moved and the cluster has settled. `old` is the cluster before the upgrade was finished.
 pub(super) async fn wait(session: &Session, old: &Cluster) {
     let (mut reported, mut moved_at) = (Instant::now(), None);
     loop {

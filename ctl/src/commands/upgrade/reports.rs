@@ -1,4 +1,4 @@
-//! The output of `pgctl upgrade`.
+//! Formats the output of `pgctl upgrade`.
 
 use crate::failure::Failure;
 use crate::output::{self, Format};

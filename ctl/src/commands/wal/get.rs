@@ -1,4 +1,4 @@
-//! `pgctl wal get`: the restore_command of a restored server.
+//! `pgctl wal get`: the `restore_command` of a restored server.
 
 use super::read_ahead;
 use crate::failure::Failure;
@@ -7,7 +7,7 @@ use repository::{Error, Fetched, RecoveryOrder, Repository, WalName};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// For how long a repository that cannot be reached is asked again, before the server is stopped.
+/// How long an unreachable repository is retried before recovery is stopped.
 const BUDGET: Duration = Duration::from_secs(60);
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
@@ -62,7 +62,7 @@ pub async fn run(
 }
 
 enum Trouble {
-    /// To try again may help.
+    /// A retry may succeed.
     Passing(String),
     Lasting(String),
 }
@@ -93,7 +93,7 @@ async fn fetch(
     })
 }
 
-/// Puts it in place at once: the server must never see half of it.
+/// Writes the file under a temporary name and renames it, so that the server never sees a partial file.
 fn put(path: &Path, fetched: &Fetched) -> Result<(), String> {
     let mut unfinished = path.as_os_str().to_owned();
     unfinished.push(".pgctl");

@@ -1,4 +1,4 @@
-//! `pgctl wal holes`
+//! `pgctl wal holes`: lists the archived WAL ranges and the gaps between them.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, or_dash};

@@ -1,7 +1,7 @@
-//! A background process that fetches WAL ahead of a restored server, and keeps it in memory.
+//! A background process that prefetches WAL for a restored server and keeps it in memory.
 //!
-//! `pgctl wal get` starts it and asks it first. It is only a cache: after any other answer than the segment, the command
-//! asks the repository itself, so a failure here never ends a recovery.
+//! `pgctl wal get` starts it and queries it first. It is only a cache: if it does not deliver the segment, the command
+//! reads the repository directly, so a failure here never ends a recovery.
 
 use crate::failure::Failure;
 use crate::repositories::{Which, refused};

@@ -1,4 +1,4 @@
-//! `pgctl wal status`
+//! `pgctl wal status`: shows the archiving status of each data node.
 
 use crate::cli::Globals;
 use crate::failure::Failure;
@@ -57,7 +57,7 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What an agent says of its archive.
+/// Fetches the archiving status from one agent.
 pub async fn ask(session: &Session, peer: &str) -> Result<ArchiveStatus, String> {
     let asked = async {
         let channel = session.connect(peer).await?;

@@ -1,19 +1,19 @@
-//! Money is moved, never made: every read that was confirmed shows the same total.
+//! Checks that transfers conserve money: every confirmed read shows the same total.
 
 use super::Finding;
 use std::collections::BTreeMap;
 
-/// One confirmed read of all accounts, or the last look.
+/// A confirmed read of all accounts, or the final state.
 #[derive(Clone, Debug)]
 pub struct Read {
-    /// Who read, and when: for messages.
+    /// Identifies the reader and the time in messages.
     pub who: String,
     /// Each account's balance.
     pub balances: BTreeMap<u32, i64>,
 }
 
-/// Checks that each read shows `accounts` accounts with `total` in them, and no debt: a transfer is only made where there
-/// is enough.
+/// Checks that each read shows `accounts` accounts that sum to `total`. No balance may be negative, because a transfer
+/// requires sufficient funds.
 pub fn check(reads: &[Read], accounts: usize, total: i64) -> Finding {
     let mut finding = Finding::new("bank", reads.len() as u64);
     for Read { who, balances } in reads {

@@ -1,4 +1,5 @@
-//! What asynchronous mode may lose: so many bytes for each failover, and nothing where nothing failed over.
+//! Checks the data loss bound of asynchronous mode: a limited number of bytes per failover, and none without a
+//! failover.
 
 use super::Finding;
 use std::collections::BTreeMap;

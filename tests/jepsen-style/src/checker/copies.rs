@@ -1,4 +1,4 @@
-//! Every copy of the database has each acknowledged row exactly once.
+//! Checks that every copy of the database has each acknowledged row exactly once.
 
 use super::Finding;
 use super::set::{self, Element, History};

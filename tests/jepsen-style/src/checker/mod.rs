@@ -1,8 +1,10 @@
-//! What a history must be like. Nothing here knows of clusters, agents or PostgreSQL: a checker is a function from what
-//! clients saw (and what was there in the end) to a [`Finding`].
+//! Checkers for client histories.
 //!
-//! Times are nanoseconds of one machine's monotonic clock. A call that failed, or whose answer was lost, is *unknown*: it
-//! may have happened or not, and no checker ever takes it for one that did not.
+//! A checker is a pure function from the clients' observations and the final data to a [`Finding`]. It does not depend
+//! on pgctl or PostgreSQL.
+//!
+//! Times are nanoseconds on one machine's monotonic clock. A call that failed, or whose reply was lost, has an
+//! *unknown* outcome. It may have taken effect, and no checker assumes that it did not.
 
 pub mod append;
 pub mod bank;
@@ -19,41 +21,40 @@ pub mod stale;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// A moment, in nanoseconds of `CLOCK_MONOTONIC`.
+/// A point in time, in nanoseconds of `CLOCK_MONOTONIC`.
 pub type Nanos = u64;
 
-/// What a checker says of a history.
+/// A checker's verdict on a history.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
     /// The property holds.
     Holds,
-    /// The search for an explanation was given up: neither shown nor refuted.
+    /// The checker could neither confirm nor refute the property.
     Undecided,
     /// The property does not hold.
     Violated,
 }
 
-/// The answer of one checker.
+/// The result of one checker.
 #[derive(Clone, Debug, Serialize)]
 pub struct Finding {
-    /// Which one.
+    /// The checker's name.
     pub checker: &'static str,
-    /// What it says.
     pub outcome: Outcome,
-    /// How many things it looked at: one that saw nothing shows nothing.
+    /// The number of items checked. A pass with zero items proves nothing.
     pub looked_at: u64,
-    /// What was counted on the way.
+    /// Statistics collected during the check.
     pub figures: BTreeMap<&'static str, u64>,
-    /// What is wrong, or worth knowing; at most [`Finding::DETAILS_MAX`].
+    /// Violations and notes, at most [`Finding::DETAILS_MAX`].
     pub details: Vec<String>,
 }
 
 impl Finding {
-    /// How many details are kept: whoever wants more reads the history.
+    /// The maximum number of details to keep. The saved history has the rest.
     pub const DETAILS_MAX: usize = 20;
 
-    /// A finding that holds so far.
+    /// Creates a finding with no violations.
     pub fn new(checker: &'static str, looked_at: u64) -> Finding {
         Finding {
             checker,
@@ -64,19 +65,19 @@ impl Finding {
         }
     }
 
-    /// Notes that the property does not hold.
+    /// Records a violation.
     pub fn violated(&mut self, detail: impl Into<String>) {
         self.outcome = Outcome::Violated;
         self.note(detail);
     }
 
-    /// Notes that something could not be decided.
+    /// Records that the property could not be decided.
     pub fn undecided(&mut self, detail: impl Into<String>) {
         self.outcome = self.outcome.max(Outcome::Undecided);
         self.note(detail);
     }
 
-    /// Adds a detail that changes nothing.
+    /// Adds a detail without changing the outcome.
     pub fn note(&mut self, detail: impl Into<String>) {
         if self.details.len() < Finding::DETAILS_MAX {
             self.details.push(detail.into());

@@ -1,9 +1,9 @@
-//! At no moment do two servers acknowledge writes.
+//! Checks that two servers never acknowledge writes at the same time.
 //!
-//! Each promotion begins a timeline with a higher number, so in a sound history a write that is *sent* after a later
-//! timeline's first acknowledgement has *arrived* is never acknowledged by an earlier one. A write that was under way at
-//! that moment proves nothing: its answer may have left the old server in time and been held up by the network. Clients
-//! that write all the time make any real overlap show within one round trip.
+//! Each promotion starts a higher timeline. In a valid history, no earlier timeline acknowledges a write that was
+//! *sent* after a later timeline's first acknowledgment *arrived*. A write that was already in flight proves nothing,
+//! because the network may have delayed its reply. The clients write continuously, so any real overlap shows within one
+//! round trip.
 
 use super::{Finding, Nanos};
 use std::collections::BTreeMap;
@@ -11,36 +11,34 @@ use std::collections::BTreeMap;
 /// One acknowledged write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ack {
-    /// Just before the write (of a transaction: its commit) was sent.
+    /// The time just before the write, or the transaction's `COMMIT`, was sent.
     pub sent: Nanos,
-    /// When the acknowledgement had arrived.
+    /// The time at which the acknowledgment arrived.
     pub acked: Nanos,
-    /// The server that acknowledged.
+    /// The server that acknowledged the write.
     pub server: String,
-    /// The timeline that it was writing.
+    /// The timeline that the server was writing.
     pub timeline: u32,
-    /// The identity of its database.
+    /// The server's system identifier.
     pub database: String,
-    /// Which client: for messages.
+    /// Identifies the client in messages.
     pub client: String,
 }
 
-/// One server writing one timeline.
+/// The period in which one server acknowledged writes on one timeline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reign {
-    /// The timeline.
     pub timeline: u32,
-    /// The server.
     pub server: String,
-    /// When its first acknowledgement arrived.
+    /// The arrival time of the first acknowledgment.
     pub first: Nanos,
-    /// When its last one did.
+    /// The arrival time of the last acknowledgment.
     pub last: Nanos,
-    /// How many there were.
+    /// The number of acknowledgments.
     pub acks: u64,
 }
 
-/// The reigns in the order of their timelines; two of one timeline are two servers.
+/// Returns the periods in timeline order. Two periods with the same timeline belong to different servers.
 pub fn reigns(acks: &[Ack]) -> Vec<Reign> {
     let mut reigns: BTreeMap<(u32, &str), Reign> = BTreeMap::new();
     for ack in acks {
@@ -60,7 +58,7 @@ pub fn reigns(acks: &[Ack]) -> Vec<Reign> {
     reigns.into_values().collect()
 }
 
-/// Checks the acknowledgements of all clients, in any order.
+/// Checks the acknowledgments of all clients, which may be in any order.
 pub fn check(acks: &[Ack]) -> Finding {
     let mut finding = Finding::new("one writer", acks.len() as u64);
     let reigns = reigns(acks);
@@ -77,7 +75,7 @@ pub fn check(acks: &[Ack]) -> Finding {
             first.database, first.server, other.database, other.server
         ));
     }
-    // The earliest first acknowledgement of any later timeline, for each reign.
+    // For each timeline, find the later timeline with the earliest first acknowledgment.
     let mut earliest: Option<&Reign> = None;
     let mut taken_over: BTreeMap<u32, &Reign> = BTreeMap::new();
     for reign in reigns.iter().rev() {
@@ -136,7 +134,7 @@ mod tests {
     use super::*;
     use crate::checker::Outcome;
 
-    /// An acknowledgement at `us` of a write that was sent 100 us before.
+    /// Returns an acknowledgment at `us` microseconds for a write that was sent 100 microseconds earlier.
     fn ack(us: u64, timeline: u32, server: &str) -> Ack {
         Ack {
             sent: (us - 100) * 1_000,

@@ -1,4 +1,5 @@
-//! The operator's commands may fail, but must end. Some of them must succeed, and none may stay in progress.
+//! Checks the operator's log. Commands may fail, but must finish. Some must succeed, and no procedure may stay in
+//! progress.
 
 use super::Finding;
 use serde::Serialize;
@@ -24,7 +25,7 @@ pub enum End {
     Unreachable,
     /// The operator killed the command on purpose.
     Interrupted,
-    /// The command did not end, even without faults.
+    /// The command did not finish, even without faults.
     Hung,
     /// A signal, a panic, or an invalid command line.
     Crashed,
@@ -48,7 +49,7 @@ impl End {
 pub enum Purpose {
     /// The command that the action is named after.
     Main,
-    /// A command that prepares or undoes it.
+    /// A command that prepares or undoes the main command.
     Support,
 }
 
@@ -86,13 +87,13 @@ impl fmt::Display for Call {
     }
 }
 
-/// Everything that the operator did.
+/// The record of all of the operator's commands.
 #[derive(Debug, Default)]
 pub struct Log {
-    /// The kinds on its schedule.
+    /// The kinds of action on the operator's schedule.
     pub kinds: Vec<&'static str>,
     pub calls: Vec<Call>,
-    /// Commands that could not be undone, and procedures that did not end.
+    /// Commands that could not be undone, and procedures that did not finish.
     pub stuck: Vec<String>,
 }
 
@@ -100,7 +101,7 @@ pub struct Log {
 pub type Counts = BTreeMap<&'static str, BTreeMap<End, u64>>;
 
 impl Log {
-    /// Includes the kinds that never ran.
+    /// Counts the main commands, including kinds that never ran.
     pub fn counts(&self) -> Counts {
         let mut counts: Counts = self.kinds.iter().map(|kind| (*kind, BTreeMap::new())).collect();
         for call in self.calls.iter().filter(|call| call.purpose == Purpose::Main) {

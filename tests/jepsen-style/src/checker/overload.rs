@@ -1,4 +1,4 @@
-//! Overload alone must never replace or fence the primary.
+//! Checks that overload alone never replaces or fences the primary.
 
 use super::Finding;
 use serde_json::Value;

@@ -1,21 +1,19 @@
-//! Once the faults are over, writes are acknowledged again within a budget.
+//! Checks that writes are acknowledged again within a time budget after faults are healed.
 
 use super::{Finding, Nanos};
 use std::collections::BTreeMap;
 
-/// A span without faults: from when the last one was undone to when the next one was made.
+/// A period without faults, from healing one fault until injecting the next.
 #[derive(Clone, Debug)]
 pub struct Calm {
-    /// What was undone before it: for messages.
+    /// The preceding fault, for messages.
     pub after: String,
-    /// When it began.
     pub from: Nanos,
-    /// When it ended.
     pub to: Nanos,
 }
 
-/// Checks that in each calm that was longer than `budget` a write was acknowledged that was sent within it and not later
-/// than `budget` after its beginning. `acks` are (sent, acknowledged), in any order.
+/// Checks that in each quiet period a write is both sent and acknowledged within `budget`. `acks` holds (sent,
+/// acknowledged) pairs in any order.
 pub fn check(acks: &[(Nanos, Nanos)], calms: &[Calm], budget: Nanos) -> Finding {
     let mut sorted = acks.to_vec();
     sorted.sort_unstable();
@@ -25,7 +23,7 @@ pub fn check(acks: &[(Nanos, Nanos)], calms: &[Calm], budget: Nanos) -> Finding 
         let first = first_after(&sorted, *from);
         let took = first.unwrap_or(*to).max(*from) - from;
         if first.is_none_or(|first| first > *to) && to - from <= budget {
-            // The next fault came before the time was up: this calm shows nothing either way.
+            // The next fault came before the budget ran out, so this period is inconclusive.
             continue;
         }
         finding.looked_at += 1;
@@ -42,14 +40,14 @@ pub fn check(acks: &[(Nanos, Nanos)], calms: &[Calm], budget: Nanos) -> Finding 
     finding
 }
 
-/// The first acknowledgement of a write that was sent at `from` or later.
+/// Returns the first acknowledgment of a write that was sent at `from` or later.
 fn first_after(sorted: &[(Nanos, Nanos)], from: Nanos) -> Option<Nanos> {
     let start = sorted.partition_point(|(sent, _)| *sent < from);
     sorted[start..].iter().map(|(_, acked)| *acked).min()
 }
 
-/// The longest time without an acknowledgement that touches `from..to`: when it began and how long it was. The run's begin
-/// and end count as acknowledgements. `acked` must be sorted.
+/// Returns the start and length of the longest gap between acknowledgments that overlaps `from..to`. The start and end
+/// of the run count as acknowledgments. `acked` must be sorted.
 pub fn longest_gap(acked: &[Nanos], run: (Nanos, Nanos), from: Nanos, to: Nanos) -> (Nanos, Nanos) {
     let mut longest = (from, 0);
     let mut last = run.0;

@@ -1,52 +1,51 @@
-//! Linearizability of registers with read, write and compare-and-set.
+//! Checks the linearizability of registers with read, write and compare-and-set.
 //!
-//! The search is Wing and Gong's with Lowe's memory, as porcupine does it, for each key by itself: try every call that may
-//! come next, remember which sets of calls with which value led nowhere. A call of unknown end may take effect at any time
-//! after it began, or never (which is the same as after everything else).
+//! Each key is checked separately with Wing and Gong's search and Lowe's memoization, as in Porcupine. The search tries
+//! every call that may come next, and remembers which combinations of applied calls and register value it has visited.
+//! A call with an unknown outcome may take effect at any time after its invocation, or never, which is equivalent to
+//! taking effect last.
 
 use super::{Finding, Nanos};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-/// What was asked of a register. Registers begin as 0.
+/// An operation on a register. Registers start at 0.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Call {
-    /// Its value.
+    /// Reads the value.
     Read,
-    /// To hold this.
+    /// Sets the value.
     Write(u64),
-    /// To hold `to` if it holds `from`.
+    /// Sets the value to `to` if it equals `from`.
     Cas { from: u64, to: u64 },
 }
 
-/// What came back.
+/// The result of a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Answer {
-    /// To a read.
+    /// The value that a read returned.
     Value(u64),
-    /// To a write.
+    /// A write was acknowledged.
     Written,
-    /// To a compare-and-set: whether it was done.
+    /// Whether a compare-and-set changed the value.
     Swapped(bool),
-    /// Nothing that says how it ended.
+    /// The outcome is unknown.
     Unknown,
 }
 
-/// One call.
+/// One call with its result and timing.
 #[derive(Clone, Debug)]
 pub struct Op {
-    /// Of which register.
+    /// The register's key.
     pub key: u32,
-    /// What was asked.
     pub call: Call,
-    /// What came back.
     pub answer: Answer,
-    /// Just before it was sent.
+    /// The time just before the call was sent.
     pub invoked: Nanos,
-    /// When the answer had arrived; without meaning where it is unknown.
+    /// The time at which the reply arrived. Meaningless if the outcome is unknown.
     pub returned: Nanos,
 }
 
-/// Checks every key. `budget` is the largest number of steps of the search for one key; beyond it the key is undecided.
+/// Checks every key. A key is undecided if its search takes more than `budget` steps.
 pub fn check(ops: &[Op], budget: u64) -> Finding {
     let mut finding = Finding::new("register", ops.len() as u64);
     let mut keys: BTreeMap<u32, Vec<&Op>> = BTreeMap::new();
@@ -88,7 +87,8 @@ pub fn check(ops: &[Op], budget: u64) -> Finding {
     finding
 }
 
-/// The value after a call, if its answer is possible at a register that holds `value`.
+/// Returns the value after applying `op` to a register that holds `value`, or `None` if the observed result is
+/// impossible there.
 fn step(op: &Op, value: u64) -> Option<u64> {
     match (op.call, op.answer) {
         (Call::Read, Answer::Value(read)) => (read == value).then_some(value),
@@ -97,22 +97,22 @@ fn step(op: &Op, value: u64) -> Option<u64> {
         (Call::Cas { from, .. }, Answer::Swapped(false)) => (from != value).then_some(value),
         (Call::Cas { from, to }, Answer::Unknown) => Some(if from == value { to } else { value }),
         (Call::Read, Answer::Unknown) => Some(value),
-        // An answer to another question: nothing explains it.
+        // The result does not match the kind of call.
         _ => None,
     }
 }
 
 struct Search<'a> {
-    /// By the time of the call.
+    /// Sorted by invocation time.
     ops: Vec<&'a Op>,
     known: usize,
     budget: u64,
     steps: u64,
-    /// How many calls the longest order holds, and what could have come next there.
+    /// The length of the longest valid order found, and the calls that could have followed it.
     deepest: (usize, Vec<&'a Op>),
 }
 
-/// A place in the search: what has taken effect, and which calls may come next.
+/// A node of the search: the calls that have taken effect, and those that may come next.
 struct Place {
     done: Vec<u64>,
     known_done: usize,
@@ -135,7 +135,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Whether there is an order; `None` if the budget is used up.
+    /// Returns whether a valid order exists, or `None` if the budget is used up.
     fn run(&mut self) -> Option<bool> {
         let mut seen: HashSet<(Vec<u64>, u64)> = HashSet::new();
         let mut stack = vec![self.place(vec![0; self.ops.len().div_ceil(64)], 0, 0, 0)];
@@ -167,7 +167,7 @@ impl<'a> Search<'a> {
         Some(false)
     }
 
-    /// Calls that may come next are those that began before any other call that is not done yet ended.
+    /// Builds a search node. A call may come next if it was invoked before any other pending call returned.
     fn place(&mut self, done: Vec<u64>, known_done: usize, depth: usize, value: u64) -> Place {
         let open = |index: &usize| done[index / 64] & (1 << (index % 64)) == 0;
         let mut horizon = Nanos::MAX;
@@ -183,7 +183,8 @@ impl<'a> Search<'a> {
             next.push(index);
         }
         next.retain(|index| self.ops[*index].invoked <= horizon);
-        // Taken from the end: calls of known end first, the earliest of them first.
+        // Candidates are popped from the end, so put calls with a known outcome last, with the earliest at the very
+        // end.
         next.sort_by_key(|index| {
             (
                 self.ops[*index].answer != Answer::Unknown,
@@ -206,8 +207,8 @@ impl<'a> Search<'a> {
     }
 }
 
-/// Leaves out calls of unknown end that cannot matter: reads, and changes to a value that nobody ever saw (unless a failed
-/// compare-and-set may need it to explain what it did not find).
+/// Drops the calls with an unknown outcome that cannot affect the result: reads, and writes of a value that was never
+/// observed. Such a write is kept if it could explain a failed compare-and-set.
 fn matters<'a>(ops: &[&'a Op]) -> Vec<&'a Op> {
     let mut seen = BTreeSet::new();
     let mut last_miss = None;
@@ -367,7 +368,8 @@ mod tests {
         );
     }
 
-    /// A history as a real register makes it: each call takes effect at a moment between its begin and its end.
+    /// Generates the history of a correct register, in which each call takes effect between its invocation and its
+    /// return.
     fn made(seed: u64, clients: u64, calls: usize) -> Vec<Op> {
         let mut rng = Rng::new(seed);
         let mut free_at: Vec<Nanos> = (0..clients).map(|i| 10 * i).collect();
@@ -401,7 +403,7 @@ mod tests {
                 Call::Write(_) => Answer::Written,
                 Call::Cas { from, .. } => Answer::Swapped(from == value),
             };
-            // Of the calls without an answer half take effect.
+            // Half of the calls with an unknown outcome take effect.
             if happens || rng.chance(50) {
                 match op.call {
                     Call::Write(to) => value = to,

@@ -1,21 +1,21 @@
-//! Every acknowledged insert is there in the end, once; nothing is there that nobody inserted.
+//! Checks that the final data contains every acknowledged insert exactly once, and no row that was never sent.
 
 use super::Finding;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// An inserted element: which client, and its how manieth.
+/// An inserted element: the client's number and its sequence number.
 pub type Element = (u32, u64);
 
-/// What the clients saw.
+/// The inserts that the clients sent.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     /// Inserts that were acknowledged.
     pub acked: BTreeSet<Element>,
-    /// Inserts whose end is not known: each may be there or not.
+    /// Inserts with an unknown outcome, which may or may not be present.
     pub unknown: BTreeSet<Element>,
 }
 
-/// Compares with what was found in the end: each element and how often it is there.
+/// Compares the history with the final data, given as the number of occurrences of each element.
 pub fn check(history: &History, found: &BTreeMap<Element, u64>) -> Finding {
     let mut finding = Finding::new("set", history.acked.len() as u64);
     let lost: Vec<&Element> = lost(history, found).collect();
@@ -49,7 +49,7 @@ pub fn check(history: &History, found: &BTreeMap<Element, u64>) -> Finding {
     finding
 }
 
-/// The acknowledged elements that are not there.
+/// Returns the acknowledged elements that are missing.
 pub fn lost<'a>(
     history: &'a History,
     found: &'a BTreeMap<Element, u64>,

@@ -1,45 +1,45 @@
-//! Read after write: a standby that has replayed what lies beyond an acknowledged commit shows it.
+//! Checks read-after-write consistency: a standby that has replayed past an acknowledged commit must show its row.
 
 use super::{Finding, Nanos};
 use std::collections::BTreeMap;
 
-/// How far a standby was when it was asked.
+/// A standby's replay position at the time of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Standby {
-    /// The end of what it had replayed, as a byte of the WAL.
+    /// The replay LSN, as a byte offset.
     pub replayed_to: u64,
-    /// The timeline that it streams; `None` while it streams none. Only then do its bytes count as those of that timeline: a
-    /// server that has just lost its primacy replays bytes of its own.
+    /// The timeline that the standby streams, or `None` if it is not streaming. The replay LSN is comparable only while
+    /// it streams, because a demoted primary replays its own diverged WAL.
     pub streams: Option<u32>,
 }
 
 impl Standby {
-    /// Whether it must have what was written up to there on that timeline.
+    /// Returns whether the standby must have replayed a commit at this LSN on this timeline.
     pub fn is_past(&self, timeline: u32, written_to: u64) -> bool {
         self.streams.is_some_and(|streams| streams >= timeline) && self.replayed_to >= written_to
     }
 }
 
-/// A look for a row whose insert was acknowledged.
+/// A read on a standby of a row whose insert was acknowledged.
 #[derive(Clone, Debug)]
 pub struct Look {
-    /// Which client, and its how manieth.
+    /// The client's number and the row's sequence number.
     pub who: String,
-    /// Where it looked.
+    /// The standby that was read.
     pub server: String,
-    /// When.
+    /// The time of the read.
     pub at: Nanos,
     /// The timeline that the row was written on.
     pub timeline: u32,
-    /// The end of its commit, as a byte of the WAL.
+    /// The LSN at the end of the row's commit, as a byte offset.
     pub written_to: u64,
-    /// How far the standby was, before the look.
+    /// The standby's position just before the read.
     pub standby: Standby,
-    /// Whether the row was there.
+    /// Whether the row was visible.
     pub seen: bool,
 }
 
-/// Checks every look. Valid where no acknowledged commit is lost, that is, not in async mode.
+/// Checks every read. Not applicable in async mode, which may lose acknowledged commits.
 pub fn check(looks: &[Look]) -> Finding {
     let must_show = |look: &&Look| look.standby.is_past(look.timeline, look.written_to);
     let mut finding = Finding::new("read after write", looks.iter().filter(must_show).count() as u64);
@@ -66,7 +66,7 @@ pub fn check(looks: &[Look]) -> Finding {
     finding
 }
 
-/// Reads `1/3000148`.
+/// Parses an LSN such as `1/3000148`.
 pub fn lsn(text: &str) -> Option<u64> {
     let (high, low) = text.split_once('/')?;
     Some(u64::from_str_radix(high, 16).ok()? << 32 | u64::from_str_radix(low, 16).ok()?)

@@ -1,4 +1,4 @@
-//! The final state of the systems around the cluster.
+//! Reads the final state of the systems around the cluster.
 
 use super::{Environment, SLOT};
 use crate::checker::copies::Copy;
@@ -106,7 +106,7 @@ impl Environment {
         timeout(limit, cluster.pgctl_ok(&restore))
             .await
             .context("pgctl restore timed out")??;
-        // As the manual requires for a limit that was raised after the backup.
+        // The documentation requires this if the limit was raised after the backup.
         let locks = format!("max_locks_per_transaction={}", super::MAX_LOCKS);
         self.restored.start(&[&locks]).await?;
         let address = self.restored.address;
@@ -142,7 +142,7 @@ async fn write_through(name: &str, proxy: SocketAddr, limit: Duration) -> Result
     .await
 }
 
-/// The server's rows as soon as no acknowledged one is missing, or else after `limit`.
+/// Returns the server's rows as soon as no acknowledged row is missing, or after `limit`.
 async fn caught_up(server: SocketAddr, history: &History, limit: Duration) -> Result<BTreeMap<Element, u64>> {
     let end = Instant::now() + limit;
     loop {

@@ -25,9 +25,6 @@ pub const MAX_LOCKS: u64 = 96;
 const SLOT: &str = "jepsen";
 
 /// Adds the repository and the settings that the other systems need.
-///
-/// # Errors
-/// The repository's directory cannot be created.
 pub fn configure(lab: &Lab, builder: ClusterBuilder) -> Result<ClusterBuilder> {
     let repository = lab.dir().join("repository");
     fs::create_dir(&repository).context("could not create the repository")?;
@@ -45,9 +42,6 @@ pub struct Announced {
 }
 
 /// Configures the pooler and the standby cluster's access on nodes that have not started yet.
-///
-/// # Errors
-/// The pooler's host cannot be created.
 pub fn announce(cluster: &mut Cluster) -> Result<Announced> {
     let (host, port) = (cluster.lab().host("pooler")?, cluster.lab().port_for(6432)?);
     let poolers = format!("pgbouncer = [\"host={} port={port} user=pgctl\"]", host.ip());
@@ -118,10 +112,11 @@ impl Environment {
         Ok(environment)
     }
 
-    /// The operator's view of the environment. Actions that are impossible here are moved to `skipped`.
+    /// Builds the operator's setup. Actions that this environment cannot support are moved to `skipped`.
     ///
     /// # Errors
-    /// No action is left.
+    ///
+    /// Fails if no action remains.
     pub fn operator_setup(
         &self,
         cluster: &Cluster,
@@ -158,7 +153,7 @@ impl Environment {
         })
     }
 
-    /// The logs of the programs without an agent, with their names in the evidence.
+    /// Returns the logs of the programs that have no agent, with their file names in the failure artifacts.
     pub fn logs(&self) -> [(&'static str, PathBuf); 3] {
         [
             ("subscriber.log", self.subscriber.log_path()),
@@ -187,7 +182,7 @@ fn schema() -> String {
     )
 }
 
-/// The `host` and `port` options for all data nodes.
+/// Returns the `host` and `port` options for all data nodes.
 fn hosts(cluster: &Cluster) -> String {
     let servers = cluster.pg_addresses();
     let list = |part: fn(&SocketAddr) -> String| servers.iter().map(part).collect::<Vec<_>>().join(",");

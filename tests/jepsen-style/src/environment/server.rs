@@ -6,7 +6,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// Dropping it powers its host off.
+/// A server on its own host. Dropping it powers the host off.
 pub struct Server {
     lab: Lab,
     host: Host,

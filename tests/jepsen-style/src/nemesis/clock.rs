@@ -1,4 +1,5 @@
-//! Wall clocks of agents that jump. (Their servers start with a clean environment, and keep the true time.)
+//! Shifts the wall clocks of agents with a preloaded library. The servers start with a clean environment and keep the
+//! real time.
 
 use anyhow::{Context, Result, bail};
 use lab::{Cluster, Node};
@@ -8,20 +9,21 @@ use std::process::Command;
 
 const SOURCE: &str = include_str!("shifted_clock.c");
 
-/// How far clocks jump, in seconds: a little, an hour, years; both ways.
+/// The possible clock jumps in seconds: two seconds, an hour and several years, in both directions.
 const JUMPS_S: [i64; 6] = [-2, 2, -3_600, 3_600, -200_000_000, 200_000_000];
 
-/// Whether the nodes of a cluster have clocks that can be shifted.
+/// Controls the agents' clock offsets, if clock shifting is enabled.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clocks {
     there: bool,
 }
 
 impl Clocks {
-    /// Prepares every node of a cluster that was not started yet.
+    /// Builds the library and configures it on every node of a cluster that has not started yet.
     ///
     /// # Errors
-    /// There is no C compiler (`cc`) on this machine.
+    ///
+    /// Fails if there is no C compiler (`cc`).
     pub fn prepare(cluster: &mut Cluster) -> Result<Clocks> {
         let dir = cluster.lab().dir().to_owned();
         let (source, library) = (dir.join("shifted_clock.c"), dir.join("shifted_clock.so"));
@@ -50,25 +52,18 @@ impl Clocks {
         Ok(Clocks { there: true })
     }
 
-    /// Whether they can.
     pub fn are_there(self) -> bool {
         self.there
     }
 
-    /// Lets the clock of a node jump. Returns whose, and how far.
-    ///
-    /// # Errors
-    /// Its file cannot be written.
+    /// Shifts a node's clock. Returns a description with the node and the offset.
     pub fn shift(self, node: &Node, pick: u64) -> Result<String> {
         let jump = JUMPS_S[(pick % JUMPS_S.len() as u64) as usize];
         self.set(node, jump)?;
         Ok(format!("{}, {jump:+} s", node.name()))
     }
 
-    /// Gives a node the true time back.
-    ///
-    /// # Errors
-    /// Its file cannot be written.
+    /// Resets a node's clock to the real time.
     pub fn set_right(self, node: &Node) -> Result<()> {
         self.set(node, 0)
     }
@@ -78,7 +73,7 @@ impl Clocks {
             return Ok(());
         }
         let clock = clock_of(node);
-        // Beside it and then in its place: an agent that reads at this moment sees the old or the new one.
+        // Write and rename, so that a concurrent reader sees either the old or the new offset.
         let new = clock.with_extension("new");
         fs::write(&new, offset_s.to_string()).with_context(|| format!("cannot write {}", new.display()))?;
         fs::rename(&new, &clock).with_context(|| format!("cannot write {}", clock.display()))

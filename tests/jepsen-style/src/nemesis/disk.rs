@@ -1,5 +1,5 @@
-//! The nodes' disks: file systems of their own, mounted in this program's own mount namespace, that can be filled and be made
-//! to stand still.
+//! Gives each node its own file system, which can be filled or stalled. The mounts are in this program's private mount
+//! namespace.
 
 use anyhow::{Context, Result, bail};
 use lab::{Cluster, Node};
@@ -9,14 +9,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// Far more than a run writes: copies that rejoins set aside are removed between the steps.
+/// Much more than a run writes, since data directories that a rejoin sets aside are removed between steps.
 const SIZE: &str = "3G";
 
-/// What takes the room away.
+/// The name of the file that fills a disk.
 const FILLER: &str = ".filler";
 
-/// What stops a disk, as a program of its own that ends whatever becomes of us: what waits for a disk that stands still
-/// cannot even be killed. Its words: the disk, seconds in all, seconds of each stop, seconds between two.
+/// The script that stalls a disk. It runs as a separate process and always unfreezes the disk, even if this program
+/// dies, because a process that waits for a frozen disk cannot be killed.
+///
+/// Arguments: the mount point, the total time in milliseconds, the seconds per freeze, and the seconds between freezes.
 const STALL: &str = r#"
 trap '' HUP INT TERM
 end=$(($(date +%s%N) + $2 * 1000000))
@@ -28,12 +30,12 @@ while [ "$(date +%s%N)" -lt "$end" ]; do
 done
 "#;
 
-/// How a disk stands still.
+/// The kind of disk stall.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stall {
-    /// The whole time.
+    /// Writes block for the whole duration.
     Hung,
-    /// Every write waits for a fifth of a second.
+    /// Writes block for up to 200 ms at a time.
     Slow,
 }
 
@@ -46,11 +48,12 @@ pub struct Disks {
 }
 
 impl Disks {
-    /// Gives every node of a cluster that was not started yet a disk, with its data and its agent's state on it: an ext4 in
-    /// an image in memory, which can be stopped, or where there are no loop devices a file system in memory.
+    /// Mounts a disk for the data directory and agent state of every node, before the cluster starts. Each disk is an
+    /// in-memory ext4 image, which can be frozen. Without loop devices it is a tmpfs, which cannot.
     ///
     /// # Errors
-    /// Not root.
+    ///
+    /// Fails without root privileges.
     pub fn mount(cluster: &mut Cluster) -> Result<Disks> {
         let images = cluster.lab().dir().join("disks");
         fs::create_dir_all(&images).with_context(|| format!("cannot make {}", images.display()))?;
@@ -85,27 +88,28 @@ impl Disks {
         Ok(disks)
     }
 
-    /// Whether there are any.
+    /// Returns whether the nodes have their own disks.
     pub fn are_there(&self) -> bool {
         !self.mounted.is_empty()
     }
 
-    /// Whether they can be made to stand still.
+    /// Returns whether the disks can be stalled.
     pub fn can_stall(&self) -> bool {
         self.are_there() && self.stallable
     }
 
-    /// Takes all the room that is left on the disk of a node.
+    /// Allocates all free space on a node's disk.
     ///
     /// # Errors
-    /// It has none of its own.
+    ///
+    /// Fails if the node has no disk of its own.
     pub fn fill(&self, node: &Node) -> Result<()> {
         let disk = self.of(node)?;
         let filler = fs::File::create(disk.join(FILLER)).context("cannot make a filler")?;
         for slack in [0, 1 << 20, 8 << 20] {
             let stat = nix::sys::statvfs::statvfs(&disk).context("cannot ask for free space")?;
             let room = (stat.blocks_free() * stat.fragment_size()).saturating_sub(slack);
-            // Refused if more was written in between.
+            // This fails if more data was written since `statvfs`.
             if fallocate(&filler, FallocateFlags::empty(), 0, room as i64).is_ok() {
                 return Ok(());
             }
@@ -113,10 +117,11 @@ impl Disks {
         bail!("cannot fill the disk of {}", node.name())
     }
 
-    /// Makes the disk of a node stand still for so long; it goes on by itself.
+    /// Stalls a node's disk for `time`, after which it resumes automatically.
     ///
     /// # Errors
-    /// It has none of its own, or one that cannot.
+    ///
+    /// Fails if the node has no disk that can be stalled.
     pub fn stall(&mut self, node: &Node, stall: Stall, time: Duration) -> Result<()> {
         let disk = self.of(node)?;
         if !self.stallable {
@@ -139,10 +144,7 @@ impl Disks {
         Ok(())
     }
 
-    /// Gives every disk its room back, and waits until all of them work.
-    ///
-    /// # Errors
-    /// The mount is gone.
+    /// Waits until all stalls have ended, and frees the space on all filled disks.
     pub fn relieve(&mut self) -> Result<()> {
         for mut stall in self.stalls.drain(..) {
             let ended = stall.wait().context("cannot wait for a disk to go on")?;
@@ -170,10 +172,7 @@ impl Disks {
     }
 }
 
-/// Removes what rejoins have set aside beside a node's data: an operator would, in the end.
-///
-/// # Errors
-/// A directory cannot be removed.
+/// Removes the diverged data directories that rejoins have set aside, as an operator eventually would.
 pub fn remove_set_aside(data: &Path) -> Result<()> {
     let name = data
         .file_name()
@@ -200,7 +199,7 @@ fn disk_of(node: &Node) -> PathBuf {
 
 fn mount_image(image: &Path, at: &Path) -> Result<()> {
     run("truncate", &["--size", SIZE], image)?;
-    // No room that is root's alone: a full disk is to be full for us, too.
+    // Reserve no blocks for root, so that a full disk is full for root as well.
     run("mkfs.ext4", &["-q", "-F", "-m", "0"], image)?;
     let image = image.display().to_string();
     run("mount", &["-o", "loop,discard", &image], at)?;

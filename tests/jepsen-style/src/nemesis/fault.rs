@@ -1,24 +1,24 @@
-//! The faults, by name.
+//! The list of faults and their requirements.
 
 use super::machine::Machine;
 use std::time::Duration;
 
-/// What a fault is made of: two at a time are always of different families.
+/// A category of faults. Two simultaneous faults always belong to different families.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Family {
-    /// Processes and machines end.
+    /// Processes are killed or machines lose power.
     Kill,
-    /// They stop for a while.
+    /// Processes are frozen temporarily.
     Pause,
-    /// The network breaks.
+    /// The network drops or delays packets.
     Partition,
-    /// A disk is full, slow, or stands still.
+    /// A disk is full, slow or hung.
     Disk,
     /// The wall clock jumps.
     Clock,
-    /// An operator does what operators do.
+    /// An operator performs a routine or risky action.
     Operator,
-    /// Settings change while in use.
+    /// Settings change at run time.
     Settings,
 }
 
@@ -31,20 +31,19 @@ macro_rules! faults {
         }
 
         impl Fault {
-            /// All of them.
+            /// Every kind of fault.
             pub const ALL: &[Fault] = &[$(Fault::$fault),*];
 
-            /// As the command line and the report call it.
+            /// Returns the name used on the command line and in the report.
             pub fn name(self) -> &'static str {
                 match self { $(Fault::$fault => $name),* }
             }
 
-            /// The family it belongs to.
             pub fn family(self) -> Family {
                 match self { $(Fault::$fault => Family::$family),* }
             }
 
-            /// What happens, for people.
+            /// Returns the description for `--list`.
             pub fn what(self) -> &'static str {
                 match self { $(Fault::$fault => $what),* }
             }
@@ -107,7 +106,7 @@ impl Family {
         Family::Settings,
     ];
 
-    /// As the command line calls it.
+    /// Returns the name used on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Family::Kill => "kill",
@@ -122,7 +121,7 @@ impl Family {
 }
 
 impl Fault {
-    /// Whether it takes long and leaves little for another one to break: never one of two.
+    /// Returns whether the fault is never combined with another, because it is slow and leaves little else to disrupt.
     pub fn stands_alone(self) -> bool {
         matches!(
             self,
@@ -130,17 +129,17 @@ impl Fault {
         )
     }
 
-    /// For how long at least it must be held to show anything.
+    /// Returns how long the fault must last to have any effect.
     pub fn least_hold(self) -> Duration {
         match self {
-            // Answers must have become late, and a lease and a promise must run out.
+            // The replies must fall behind, and both a lease and a promise must expire.
             Fault::LateAnswers => Duration::from_secs(8),
             Fault::Amnesia => Duration::from_secs(6),
             _ => Duration::ZERO,
         }
     }
 
-    /// What this machine or this cluster lacks for it; `None` if it can be made.
+    /// Returns the requirement that this machine or cluster does not meet, or `None` if the fault can be injected.
     pub fn lacks(self, machine: &Machine) -> Option<&'static str> {
         let needs = |there: bool, what: &'static str| (!there).then_some(what);
         match self {
@@ -160,22 +159,23 @@ impl Fault {
                 "a synchronous cluster with 3 servers",
             ),
             Fault::WipeNode | Fault::AddRemove => needs(machine.mode != "async", "a synchronous cluster"),
-            // docs/safety.md, section 6: without a guard such an agent's server goes on acknowledging.
+            // Without a guard, the server of a dead agent keeps acknowledging writes (`docs/safety.md`, section 6).
             Fault::KillAgent | Fault::KillAgents | Fault::PauseAgent => needs(
                 machine.mode != "async" || machine.guards,
                 "in async mode: a guard process",
             ),
-            // The same, section 6: nothing covers a machine that is frozen from outside, in async mode.
+            // In async mode, nothing protects against an externally frozen machine (`docs/safety.md`, section 6).
             Fault::FreezeNode => needs(machine.mode != "async", "a synchronous cluster"),
             _ => None,
         }
     }
 }
 
-/// The faults that a list of names of faults and families means; `all` means all.
+/// Resolves names of faults and families to faults. `all` selects every fault.
 ///
 /// # Errors
-/// The name that means nothing, with those that would.
+///
+/// Fails on an unknown name, and lists the valid ones.
 pub fn choose(names: &[String]) -> Result<Vec<Fault>, String> {
     let mut chosen = Vec::new();
     for name in names {

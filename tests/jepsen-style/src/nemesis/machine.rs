@@ -1,32 +1,32 @@
-//! What this machine and this cluster can do.
+//! Detects which faults this machine and cluster support.
 
 use super::disk::Disks;
 use lab::Cluster;
 
-/// What faults need.
+/// The features that faults depend on.
 #[derive(Clone, Debug)]
 pub struct Machine {
-    /// Nodes have networks of their own.
+    /// Each node has its own network namespace.
     pub network: bool,
     /// The kernel can delay packets.
     pub netem: bool,
-    /// Nodes have disks of their own.
+    /// Each node has its own disk.
     pub disks: bool,
-    /// Their disks can be made to stand still.
+    /// The disks can be stalled.
     pub stallable_disks: bool,
     /// Agents have wall clocks that can be shifted.
     pub clocks: bool,
-    /// Guards run beside the agents.
+    /// The agents run guard processes.
     pub guards: bool,
-    /// How many nodes there are, and how many of them have a server.
+    /// The number of nodes, including witnesses.
     pub nodes: usize,
     pub data_nodes: usize,
-    /// quorum, strict or async.
+    /// The synchronous mode: `quorum`, `strict` or `async`.
     pub mode: String,
 }
 
 impl Machine {
-    /// Looks at a cluster that runs.
+    /// Inspects a running cluster.
     pub fn of(cluster: &Cluster, disks: &Disks, clocks: bool, mode: &str) -> Machine {
         let network = cluster.lab().network().ok();
         let guards = cluster

@@ -1,4 +1,4 @@
-//! One who breaks things, and mends them.
+//! Injects the faults of a schedule and heals them.
 
 use super::clock::Clocks;
 use super::disk::{self, Disks, Stall};
@@ -17,46 +17,44 @@ use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// A fault that was made, or was to be made.
+/// The record of an injected or attempted fault.
 #[derive(Clone, Debug, Serialize)]
 pub struct Made {
-    /// Which step of the schedule it belongs to, from 1.
+    /// The step's number in the schedule, starting at 1.
     pub step: u64,
-    /// Its name.
+    /// The fault's name.
     pub fault: &'static str,
-    /// Who was hit.
+    /// A description of the affected nodes.
     pub target: String,
-    /// When it was made.
+    /// The time of injection.
     pub at: Nanos,
-    /// When it was undone, with all others of its step.
+    /// The time at which all faults of the step were healed.
     pub undone: Nanos,
-    /// Why it could not be made, or what else was strange about it.
+    /// The error, if the fault could not be injected.
     pub note: Option<String>,
 }
 
-/// The nemesis of a run.
+/// Owns the cluster and injects faults into it during a run.
 pub struct Nemesis {
-    /// Whom it torments.
     pub cluster: Cluster,
-    /// What it can do.
     pub machine: Machine,
-    /// The profile of the lease's terms to which it returns.
+    /// The lease timing profile to restore after a timing fault.
     pub profile: String,
     disks: Disks,
     clocks: Clocks,
     undos: Vec<Undo>,
-    /// Agents that ended although nobody ended them.
+    /// Agents that exited although the nemesis did not stop them.
     pub ended_by_themselves: Vec<String>,
     /// Agents that died of a signal other than SIGKILL, or exited with an error that no disk fault explains.
     pub crashes: Vec<String>,
     /// Whether the latest step had a disk fault.
     disk_fault: bool,
-    /// What went wrong that no client can see.
+    /// Errors that clients cannot observe.
     pub complaints: Vec<String>,
 }
 
 impl Nemesis {
-    /// The nemesis of a cluster that runs.
+    /// Creates the nemesis for a running cluster.
     pub fn new(cluster: Cluster, machine: Machine, disks: Disks, clocks: Clocks, profile: &str) -> Nemesis {
         Nemesis {
             cluster,
@@ -72,21 +70,22 @@ impl Nemesis {
         }
     }
 
-    /// Makes the faults of a step, holds them, and undoes them. What cannot be made is noted.
+    /// Injects a step's faults, holds them, and heals them. A fault that cannot be injected is recorded with its error.
     ///
     /// # Errors
-    /// The lab itself cannot mend what was broken.
+    ///
+    /// Fails if the lab cannot heal the faults.
     pub async fn play(&mut self, number: u64, step: &Step) -> Result<Vec<Made>> {
         self.disk_fault = step
             .faults
             .iter()
             .any(|planned| planned.fault.family() == Family::Disk);
-        // Who is meant is asked before anything is broken.
+        // Resolve all targets before injecting any fault.
         let mut targets = Vec::new();
         for planned in &step.faults {
             targets.push(whom::resolve(&self.cluster, planned.whom, planned.pick).await);
         }
-        // Nothing more can be done to a machine without power: the other fault is for another one.
+        // A powered-off machine cannot take a second fault, so choose another target.
         if step.faults.iter().any(|planned| planned.fault == Fault::PowerCut)
             && let [first, second] = targets.as_mut_slice()
             && first == second
@@ -167,7 +166,7 @@ impl Nemesis {
                 Mono::now()
             }
             Fault::Amnesia => {
-                // Whoever leads the group remembers what it leads, and gives nobody anything for as long as it is new.
+                // Spare the Raft leader. A newly elected leader would grant no epoch for a while.
                 let leader = whom::raft_leader(cluster).await.unwrap_or_default();
                 let others = names.iter().filter(|name| *name != target && **name != leader);
                 cluster.isolate_from_peers(target)?;
@@ -195,7 +194,7 @@ impl Nemesis {
         Ok(target.to_owned())
     }
 
-    /// Lets time pass; what flaps, flaps, and what has a second act gets it.
+    /// Waits for the step's duration, and drives the faults that change over time.
     async fn hold(&mut self, step: &Step, time: Duration, made: &[Made]) -> Result<()> {
         let end = Instant::now() + time;
         let was_made = |fault: Fault| {
@@ -213,17 +212,14 @@ impl Nemesis {
             }
         } else if let Some(late) = was_made(Fault::LateAnswers) {
             sleep(time / 2).await;
-            // What is on its way still arrives.
+            // Packets that are already queued still arrive.
             self.cluster.isolate_from_peers(&late.target)?;
         }
         sleep_until(end).await;
         Ok(())
     }
 
-    /// Undoes everything, whatever it was.
-    ///
-    /// # Errors
-    /// The lab cannot.
+    /// Heals all faults.
     pub async fn mend(&mut self) -> Result<()> {
         if self.machine.network {
             self.cluster.heal()?;
@@ -234,13 +230,13 @@ impl Nemesis {
         }
         for node in self.cluster.nodes().iter().filter(|node| node.host().is_on()) {
             node.host().thaw()?;
-            // It may end by itself at this very moment; then it is started below.
+            // The agent may be exiting right now. In that case it is restarted below.
             let _ = node.signal_agent(Signal::SIGCONT);
         }
         self.start_agents().await?;
         for undo in std::mem::take(&mut self.undos) {
             if let Err(why) = operator::undo(&mut self.cluster, &undo).await {
-                // A cluster that is whole again takes orders. Tried again after the next step all the same.
+                // A healed cluster should accept commands, so record the error. Retry after the next step.
                 self.complaints
                     .push(format!("with all faults undone, {undo} is not possible: {why:#}"));
                 self.undos.push(undo);
@@ -249,7 +245,7 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Starts the agents that do not run, as a service manager would.
+    /// Starts the agents that are not running, as a service manager would.
     async fn start_agents(&mut self) -> Result<()> {
         let down: Vec<String> = self
             .cluster
@@ -275,11 +271,12 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Waits until a write is acknowledged that was sent from now on, for at most `budget`. Agents that end meanwhile are
-    /// started again, and noted. True if there was one.
+    /// Waits up to `budget` for the acknowledgment of a write sent after this call, and returns whether one arrived.
+    /// Agents that exit meanwhile are recorded and restarted.
     ///
     /// # Errors
-    /// An agent cannot be started.
+    ///
+    /// Fails if an agent cannot be started.
     pub async fn wait_for_write(&mut self, live: &Live, budget: Duration) -> Result<bool> {
         let from = Mono::now().nanos();
         let end = Instant::now() + budget;
@@ -293,10 +290,11 @@ impl Nemesis {
         Ok(false)
     }
 
-    /// Waits until every node is in sync, for at most `budget`.
+    /// Waits up to `budget` until every node is in sync, and returns the primary's name.
     ///
     /// # Errors
-    /// It is not so in time, or an agent cannot be started.
+    ///
+    /// Fails on timeout, or if an agent cannot be started.
     pub async fn wait_in_sync(&mut self, budget: Duration) -> Result<String> {
         let end = Instant::now() + budget;
         loop {
@@ -339,24 +337,21 @@ impl Nemesis {
             .collect();
         if !ended.is_empty() {
             self.ended_by_themselves.extend(ended);
-            // A service manager waits a little, too.
+            // A service manager would also delay the restart.
             sleep(Duration::from_millis(200)).await;
             self.start_agents().await?;
         }
         Ok(())
     }
 
-    /// Waits until every node is in sync for the first time.
-    ///
-    /// # Errors
-    /// The cluster does not come up.
+    /// Starts the cluster and waits until every node is in sync.
     pub async fn first_sync(cluster: &mut Cluster) -> Result<String> {
         cluster.start().await?;
         cluster.wait_all_in_sync(2 * DEADLINE).await
     }
 }
 
-/// The panics in the logs of a cluster's agents.
+/// Returns the panic messages in the logs of a cluster's agents.
 pub fn panics(cluster: &Cluster) -> Vec<String> {
     let mut panics = Vec::new();
     for node in cluster.nodes() {

@@ -1,4 +1,4 @@
-//! What goes wrong, when, and how it is made.
+//! The nemesis: defines faults, schedules them, injects them and heals them.
 
 mod clock;
 mod disk;

@@ -1,10 +1,10 @@
-//! Faults of the network.
+//! Injects network faults.
 
 use super::fault::Fault;
 use anyhow::{Result, bail};
 use lab::{Cluster, End, Shape};
 
-/// Makes one; `node` is whom it is for. Returns who was hit.
+/// Injects a network fault that targets `node`. Returns a description of the affected nodes.
 pub fn make(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<String> {
     let names: Vec<&str> = cluster.nodes().iter().map(lab::Node::name).collect();
     let others: Vec<&str> = names.iter().copied().filter(|name| *name != node).collect();
@@ -30,7 +30,7 @@ pub fn make(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<St
             return Ok(format!("{node} and {other}"));
         }
         Fault::Halves => {
-            // The one that it is for is in the minority.
+            // The target node is in the minority.
             let minority = (names.len() - 1) / 2;
             let rotated = others.iter().cycle().skip((pick % others.len() as u64) as usize);
             let mut small: Vec<&str> = vec![node];

@@ -1,4 +1,4 @@
-//! What operators do, and what is to be done to end it.
+//! Injects the faults that consist of operator actions, and undoes them.
 
 use super::fault::Fault;
 use anyhow::{Context, Result, bail};
@@ -8,18 +8,18 @@ use std::time::Duration;
 use std::{fmt, fs};
 use tokio::time::{sleep, timeout};
 
-/// How long one order may take.
+/// The timeout for one command.
 const ORDER: Duration = Duration::from_secs(30);
 
-/// How long something may take that a cluster without other faults does in moments.
+/// The timeout for operations that a healthy cluster completes quickly.
 const SOON: Duration = Duration::from_secs(60);
 
-/// What ends it, once all else is healed.
+/// The action that undoes a fault after all other faults are healed.
 #[derive(Clone, Debug)]
 pub enum Undo {
-    /// An order.
+    /// Runs `pgctl` with these arguments.
     Order(Vec<String>),
-    /// The removal of a member.
+    /// Removes this member.
     Remove(String),
 }
 
@@ -32,10 +32,11 @@ impl fmt::Display for Undo {
     }
 }
 
-/// Gives an order to the cluster.
+/// Runs a `pgctl` command against the cluster.
 ///
 /// # Errors
-/// It was refused, or it took too long.
+///
+/// Fails if the command fails or times out.
 pub async fn order(cluster: &Cluster, words: &[&str]) -> Result<()> {
     let given = timeout(ORDER, cluster.pgctl_ok(words)).await;
     given
@@ -43,14 +44,14 @@ pub async fn order(cluster: &Cluster, words: &[&str]) -> Result<()> {
         .map(drop)
 }
 
-/// The terms that a change leads to from those of the run. From `wan` a failover takes ten seconds: rarely.
+/// Picks a timing profile other than the run's. `wan` is picked less often, because its failover takes ten seconds.
 fn other_terms(profile: &str, pick: u64) -> &'static str {
     let all = ["lan-fast", "default", "lan-fast", "default", "wan"];
     let others: Vec<&str> = all.into_iter().filter(|name| *name != profile).collect();
     others[(pick % others.len() as u64) as usize]
 }
 
-/// Starts one of the faults that an order makes. Returns who was hit, and what ends it.
+/// Injects an operator or settings fault. Returns a description of the target and the action that undoes the fault.
 pub async fn make(
     cluster: &mut Cluster,
     fault: Fault,
@@ -85,7 +86,7 @@ pub async fn make(
             let name = format!("x{}", pick % 100_000);
             let mut spare = cluster.spare(&name)?;
             let peer = spare.peer_address().to_string();
-            // Clients do not know its address: it must not become primary.
+            // Clients do not know the new node's address, so it must not become primary.
             order(
                 cluster,
                 &["member", "add", &name, "--peer", &peer, "--nofailover"],
@@ -117,7 +118,7 @@ pub async fn make(
     }
 }
 
-/// One after the other, as a careful upgrade does it; the servers go on.
+/// Restarts the agents one at a time, as in a rolling upgrade. The servers keep running.
 async fn restart_agents(cluster: &mut Cluster) -> Result<()> {
     let names: Vec<String> = cluster.names();
     for name in names {
@@ -135,7 +136,8 @@ async fn restart_agents(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// `pg_promote()` on `node`, or on another one if that is the primary: what it writes must count for nobody.
+/// Calls `pg_promote()` on `node`, or on another standby if `node` is the primary. The promoted server must not
+/// acknowledge any write.
 async fn promote_by_hand(cluster: &Cluster, node: &str, pick: u64) -> Result<String> {
     let primary = cluster.primary().await?;
     let standbys: Vec<&lab::Node> = cluster.data_nodes().filter(|it| it.name() != primary).collect();
@@ -146,14 +148,15 @@ async fn promote_by_hand(cluster: &Cluster, node: &str, pick: u64) -> Result<Str
     if alone {
         standby.signal_agent(Signal::SIGKILL)?;
     }
-    // Its end is not waited for: an agent ends the server before it could tell.
+    // Do not wait for the promotion, because the agent would stop the server before it could reply.
     let promoted = timeout(ORDER, lab::sql::value(server, "SELECT pg_promote(false)")).await;
     promoted.context("pg_promote() does not answer")??;
     let agent = if alone { ", without an agent" } else { "" };
     Ok(format!("{}{agent}", standby.name()))
 }
 
-/// A standby loses all it has. Only while all others have everything: two copies lost at once are lost.
+/// Deletes a standby's data and state. Waits until all nodes are in sync first, because losing two copies at once would
+/// lose data.
 async fn wipe(cluster: &mut Cluster, node: &str) -> Result<()> {
     let primary = cluster.wait_all_in_sync(ORDER).await?;
     if primary == node || cluster.node(node).is_witness() {
@@ -171,7 +174,7 @@ async fn wipe(cluster: &mut Cluster, node: &str) -> Result<()> {
     Ok(())
 }
 
-/// Ends what [`make()`] started.
+/// Undoes an operator or settings fault.
 pub async fn undo(cluster: &mut Cluster, undo: &Undo) -> Result<()> {
     match undo {
         Undo::Order(words) => {

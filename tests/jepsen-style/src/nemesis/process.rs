@@ -1,11 +1,11 @@
-//! Faults of processes and machines.
+//! Sends signals to guard processes and server backends.
 
 use anyhow::{Context, Result, bail};
 use lab::{Node, processes};
 use nix::sys::signal::Signal;
 use std::fs;
 
-/// The guards of a node: processes beside the agent whose command line says so.
+/// Returns the PIDs of a node's guard processes, identified by their command line.
 pub fn guards(node: &Node) -> Vec<i32> {
     let is_guard = |pid: &i32| {
         let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -35,7 +35,7 @@ pub fn signal_guards(node: &Node, signal: Signal) -> Result<String> {
     Ok(format!("{} of {}", guards.len(), node.name()))
 }
 
-/// Sends a signal to one process of the server, not the main one.
+/// Sends a signal to one of the postmaster's child processes.
 pub fn signal_backend(node: &Node, pick: u64, signal: Signal) -> Result<String> {
     let postmaster = node
         .postmaster_pid()

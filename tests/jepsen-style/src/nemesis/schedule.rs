@@ -1,4 +1,4 @@
-//! Which faults come when: from the seed alone, so that the same seed and options make the same schedule.
+//! Generates the fault schedule. It depends only on the seed and the options, so it is reproducible.
 
 use super::fault::Fault;
 use crate::rng::Rng;
@@ -8,53 +8,50 @@ use std::time::Duration;
 /// The default of `fencing.suspend_s`.
 const SUSPENSION_MS: u64 = 10_000;
 
-/// Whom a fault is for. Who that is, is known when it comes.
+/// The role of a fault's target. It is resolved to a node when the fault is injected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Whom {
-    /// The node that says that it is primary.
+    /// The node that reports itself as primary.
     Primary,
     /// One of the other data nodes.
     Standby,
-    /// The node that leads the agents' group.
+    /// The Raft leader.
     RaftLeader,
-    /// Any node, a witness too.
+    /// Any node, including a witness.
     Any,
 }
 
 /// One fault of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Planned {
-    /// Which.
     pub fault: Fault,
-    /// For whom.
     pub whom: Whom,
-    /// A number for whatever else is to be chosen.
+    /// A random number for any further choices.
     pub pick: u64,
 }
 
-/// What comes after the faults of a step were undone and writes are acknowledged again.
+/// The wait after a step's faults are healed and writes are acknowledged again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rest {
-    /// The next step, after this time: perhaps before all standbys are back.
+    /// Wait for this long, even if some standbys have not recovered by then.
     For(Duration),
-    /// The next step when all nodes are in sync.
+    /// Wait until all nodes are in sync.
     InSync,
 }
 
-/// One or two faults, for how long, and what then.
+/// One step of the schedule: one or two simultaneous faults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// What goes wrong.
     pub faults: Vec<Planned>,
-    /// For how long.
+    /// How long the faults last.
     pub hold: Duration,
-    /// What comes after it.
+    /// The wait before the next step.
     pub rest: Rest,
 }
 
-/// The steps of a run, without end. `faults` must not be empty.
+/// Returns an endless sequence of steps. `faults` must not be empty.
 pub fn schedule(mut rng: Rng, faults: Vec<Fault>) -> impl Iterator<Item = Step> {
-    // Every kind comes once before any comes again.
+    // Every kind occurs once before any repeats.
     let mut deck: Vec<Fault> = Vec::new();
     std::iter::from_fn(move || {
         if deck.is_empty() {

@@ -1,14 +1,15 @@
-//! Who is meant, at this moment.
+//! Resolves a fault's target role to a node.
 
 use super::schedule::Whom;
 use lab::Cluster;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// How long `pgctl` may take to say who leads.
+/// The timeout for `pgctl status`.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// The name of the node that is meant; if that cannot be told, one by number.
+/// Returns the name of a node that currently has the role. If the role cannot be determined, `pick` selects a data
+/// node.
 pub async fn resolve(cluster: &Cluster, whom: Whom, pick: u64) -> String {
     let of = |names: Vec<&str>| names[(pick % names.len() as u64) as usize].to_owned();
     let data = || cluster.data_nodes().map(lab::Node::name).collect::<Vec<&str>>();
@@ -26,7 +27,7 @@ pub async fn resolve(cluster: &Cluster, whom: Whom, pick: u64) -> String {
     }
 }
 
-/// The node that leads the agents' group, if it can be told.
+/// Returns the Raft leader's name, if it can be determined.
 pub async fn raft_leader(cluster: &Cluster) -> Option<String> {
     let asked = timeout(LOOK, cluster.pgctl_ok(&["status", "-o", "json"])).await;
     let status: serde_json::Value = serde_json::from_str(&asked.ok()?.ok()?).ok()?;

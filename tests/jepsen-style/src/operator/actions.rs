@@ -12,7 +12,7 @@ use lab::{binaries, http, sql};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// Performs one action to its end.
+/// Performs one action, including the commands that undo it.
 pub async fn perform(session: &Session, action: Action, mut rng: Rng) {
     let setup = session.setup();
     let node = &setup.nodes[rng.below(setup.nodes.len() as u64) as usize].0;
@@ -122,7 +122,7 @@ fn optional(option: &'static str, rng: &mut Rng) -> Vec<&'static str> {
     if rng.chance(50) { vec![option] } else { Vec::new() }
 }
 
-/// The nodes that do not report that they are the primary.
+/// Returns the nodes that do not report being the primary.
 async fn standbys(session: &Session) -> Vec<&str> {
     let mut standbys = Vec::new();
     for (name, address) in &session.setup().nodes {
@@ -140,7 +140,7 @@ async fn standby(session: &Session, rng: &mut Rng) -> String {
     chosen.map_or_else(|| session.setup().nodes[0].0.clone(), |name| (*name).to_owned())
 }
 
-/// The time `seconds` from now, in a format that `pgctl` accepts.
+/// Returns the time `seconds` from now, in a format that `pgctl` accepts.
 async fn time_in(session: &Session, seconds: i64) -> Option<String> {
     let query = format!("SELECT (now() + interval '{seconds} s')::timestamptz(3)");
     sql::value(session.setup().clock, &query).await.ok()
@@ -333,7 +333,7 @@ async fn procedure(session: &Session, hold: Duration, rng: &mut Rng) {
         let index = (pick % list.len().max(1) as u64) as usize;
         list.into_iter().nth(index).map(|procedure| procedure.id)
     };
-    // This logs a `pgctl` that lacks the command.
+    // This records an error in the log if `pgctl` lacks the command.
     session.support(&["procedure", "list"]).await;
     if let Some(id) = session.watch(Duration::from_secs(3), any).await {
         return control(session, &id, cancel, hold).await;

@@ -54,10 +54,11 @@ actions! {
     Procedure "procedure" "pause and resume, or cancel, a procedure in progress"
 }
 
-/// The actions that `names` select, from left to right: `all`, a kind, or `no-` and a kind to exclude.
+/// Resolves `names` to actions, from left to right. A name is `all`, a kind, or `no-` followed by a kind to exclude.
 ///
 /// # Errors
-/// A name is unknown, or no action is left.
+///
+/// Fails if a name is unknown or no action remains.
 pub fn choose(names: &[String]) -> Result<Vec<Action>, String> {
     let mut chosen = Vec::new();
     for name in names {

@@ -54,10 +54,11 @@ impl Operator {
         self.task.is_finished()
     }
 
-    /// Waits for the end of a stopped operator, and returns its log.
+    /// Waits for a stopped operator to finish, and returns its log.
     ///
     /// # Errors
-    /// The operator panicked.
+    ///
+    /// Fails if the operator panicked.
     pub async fn log(self) -> Result<Log> {
         self.task.await.context("the operator panicked")??;
         Ok(std::mem::take(&mut *self.shared.log()))

@@ -42,17 +42,17 @@ pub async fn absent_from_status(session: &Session, fields: &[&str]) -> Result<()
     Ok(())
 }
 
-/// The phase of the in-place restore, or an empty string.
+/// Returns the phase of the in-place restore, or an empty string.
 pub async fn restore_phase(session: &Session) -> Result<String> {
     Ok(phase(&session.query(&["restore", "--status"]).await?))
 }
 
-/// The phase of the upgrade, or an empty string.
+/// Returns the phase of the upgrade, or an empty string.
 pub async fn upgrade_phase(session: &Session) -> Result<String> {
     Ok(phase(&session.query(&["upgrade", "status"]).await?["upgrade"]))
 }
 
-/// The phase of the unfinished rollout, or an empty string.
+/// Returns the phase of the unfinished rollout, or an empty string.
 pub async fn rollout_phase(session: &Session) -> Result<String> {
     let phase = phase(&session.query(&["ddl", "status"]).await?["rollout"]);
     Ok(if ["done", "aborted"].contains(&phase.as_str()) {

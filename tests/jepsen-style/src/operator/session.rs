@@ -1,4 +1,4 @@
-//! Running `pgctl` with a time limit, and logging the outcome.
+//! Runs `pgctl` commands with a time limit and logs their outcomes.
 
 use super::Action;
 use crate::checker::Nanos;
@@ -30,7 +30,8 @@ impl Pgctl {
     /// Uses the cluster's current members as endpoints.
     ///
     /// # Errors
-    /// `pgctl` is not built.
+    ///
+    /// Fails if `pgctl` is not built.
     pub fn of(cluster: &Cluster) -> Result<Pgctl> {
         Ok(Pgctl {
             program: binaries::ours("pgctl")?,
@@ -52,7 +53,7 @@ impl Pgctl {
     }
 }
 
-/// Everything that the operator needs to know.
+/// The operator's configuration.
 #[derive(Debug)]
 pub struct Setup {
     pub actions: Vec<Action>,
@@ -229,10 +230,7 @@ impl Session {
         None
     }
 
-    /// The JSON output of a read-only command, which is not logged.
-    ///
-    /// # Errors
-    /// The command failed.
+    /// Runs a read-only command without logging it, and returns its JSON output.
     pub async fn query(&self, words: &[&str]) -> Result<Value> {
         let output = self
             .setup()
@@ -249,7 +247,7 @@ impl Session {
             .with_context(|| format!("could not parse pgctl {}", words.join(" ")))
     }
 
-    /// Waits for one budget, then keeps faults away and waits for two more.
+    /// Waits for `work` for one budget, then suspends new faults and waits for two more.
     async fn bounded<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let budget = self.setup().budget;
         let mut work = std::pin::pin!(work);
@@ -261,7 +259,7 @@ impl Session {
         timeout(2 * budget, work).await.ok()
     }
 
-    /// The cluster's own account of what is blocked. Later actions may change the state before evidence is collected.
+    /// Returns the output of `pgctl explain`, captured immediately because later actions may change the state.
     async fn explain(&self) -> String {
         let output = timeout(
             Duration::from_secs(20),

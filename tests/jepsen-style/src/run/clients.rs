@@ -1,4 +1,4 @@
-//! All clients of a run, and what they remember in the end.
+//! Starts and stops the clients of a run, and merges their histories.
 
 use super::options::DEFAULT_PACE_MS;
 use crate::checker::append::{self, Txn};
@@ -17,10 +17,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// What all clients saw.
+/// The merged history of all clients.
 #[derive(Debug, Default)]
 pub struct History {
-    /// Every acknowledged write, of every workload, in the order of the acknowledgements.
+    /// Every acknowledged write of every workload, in order of acknowledgment.
     pub acks: Vec<Ack>,
     /// Acknowledged calls of each workload.
     pub acked_of: BTreeMap<&'static str, u64>,
@@ -29,12 +29,12 @@ pub struct History {
     pub txns: Vec<Txn>,
     pub reads: Vec<Read>,
     pub looks: Vec<stale::Look>,
-    /// Why calls failed.
+    /// The number of failed calls, by error message.
     pub failures: BTreeMap<String, u64>,
 }
 
 impl History {
-    /// Calls whose end no client knows, of the workloads that remember them.
+    /// Counts the calls with an unknown outcome, in the workloads that record them.
     pub fn unknown(&self) -> u64 {
         let ops = self
             .ops
@@ -45,7 +45,7 @@ impl History {
     }
 }
 
-/// What one client brings home.
+/// The workload state that a client returns when it stops.
 enum Home {
     Set(Set),
     Register(Register),
@@ -58,19 +58,19 @@ enum Home {
 /// Running clients.
 pub struct Clients {
     stop: watch::Sender<bool>,
-    /// What they have seen so far, together.
+    /// The progress of all clients together.
     pub live: Arc<Live>,
-    /// The same, of each workload.
+    /// The progress of each workload.
     pub live_of: BTreeMap<Kind, Arc<Live>>,
     tasks: Vec<(Kind, JoinHandle<(Home, Seen)>)>,
 }
 
-/// How many registers and lists a run of so many seconds may need.
+/// Returns how many registers and lists a run of `seconds` may need.
 pub fn keys(seconds: u64) -> u64 {
     300 + 10 * seconds
 }
 
-/// How clients behave that look for another server when theirs does not answer.
+/// The timing of clients that switch to another server when theirs does not respond.
 const RESTLESS: Timing = Timing {
     connect: Duration::from_secs(2),
     statement: Duration::from_secs(2),
@@ -78,7 +78,7 @@ const RESTLESS: Timing = Timing {
     retry: Duration::from_millis(50),
 };
 
-/// How those behave that stay: they wait long for a server that does not answer.
+/// The timing of clients that are pinned to one server and wait long for its reply.
 const LOYAL: Timing = Timing {
     statement: Duration::from_secs(12),
     ..RESTLESS
@@ -158,12 +158,13 @@ impl Clients {
         self.tasks.push((frame.kind, task));
     }
 
-    /// Ends the clients, letting calls under way come to their end, and collects what they saw.
+    /// Stops the clients, waits for the calls in flight, and collects the histories.
     ///
     /// # Errors
-    /// A client panicked.
+    ///
+    /// Fails if a client panicked.
     pub async fn stop(self) -> Result<History> {
-        // Nobody listens only if every client has panicked already: the joins tell.
+        // Sending fails only if every client has panicked, which the joins below report.
         let _ = self.stop.send(true);
         let mut history = History::default();
         for (kind, task) in self.tasks {

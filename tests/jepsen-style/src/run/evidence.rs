@@ -1,4 +1,4 @@
-//! What is needed to understand a violation.
+//! Saves the logs and histories that are needed to analyze a violation.
 
 use super::{Options, Story, Summary, make_dir};
 use crate::environment::Environment;
@@ -8,10 +8,8 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Copies logs and writes histories, one line each, to a folder of the seed's name. Returns the folder.
-///
-/// # Errors
-/// It cannot be written.
+/// Copies the logs and writes the histories, one entry per line, to a directory named after the seed. Returns that
+/// directory.
 pub async fn keep(
     options: &Options,
     seed: u64,

@@ -1,4 +1,4 @@
-//! One run: a cluster, clients, faults, and the verdict.
+//! Performs one run: starts a cluster and clients, injects faults, and checks the result.
 
 mod clients;
 mod evidence;
@@ -28,46 +28,48 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Sessions that wait for standbys are left behind by clients that gave up.
+/// High enough for the sessions that timed-out clients leave waiting for standbys.
 pub(crate) const MAX_CONNECTIONS: &str = "300";
 
 /// How long the nemesis waits for all nodes to be in sync before it suspends the operator.
 const OPERATOR_GRACE: Duration = Duration::from_secs(8);
 
-/// What happened, before it is judged.
+/// Everything recorded during a run, as input for the checkers.
 pub struct Story {
-    /// When the clients began and ended.
+    /// The times at which the clients started and stopped.
     pub run: (Nanos, Nanos),
-    /// When the last fault was undone.
+    /// The time at which the last fault was healed.
     pub healed: Nanos,
-    /// The faults.
+    /// The injected faults.
     pub made: Vec<Made>,
-    /// What could not be made here, and what it lacks.
+    /// The faults and features that are unavailable here, with the reason.
     pub skipped: Vec<(String, String)>,
-    /// What the clients saw.
+    /// The clients' history.
     pub history: History,
-    /// What was there in the end; `None` if the cluster did not come back.
+    /// The final data, or `None` if the cluster did not recover.
     pub last: Option<Last>,
-    /// Why the cluster did not come back.
+    /// The reason why the cluster did not recover.
     pub not_back: Option<String>,
-    /// What went wrong that no client can see.
+    /// Errors that clients cannot observe.
     pub complaints: Vec<String>,
-    /// Agents that ended although nobody ended them.
+    /// Agents that exited although the nemesis did not stop them.
     pub ended_by_themselves: Vec<String>,
-    /// The epochs, as `pgctl history` tells them.
+    /// The JSON output of `pgctl history`.
     pub epochs: serde_json::Value,
-    /// How much each failover may lose in async mode, bytes.
+    /// The number of bytes that each failover may lose in async mode.
     pub max_lag_bytes: u64,
     /// The operator's commands, in a run with an operator.
     pub operator: Option<operator::Log>,
-    /// The final state of the proxies and copies, if there was an operator and the cluster came back.
+    /// The final state of the proxies and copies, if there was an operator and the cluster recovered.
     pub inspection: Option<Inspection>,
 }
 
-/// Runs, judges, writes the summary, and keeps the evidence if there is a violation.
+/// Performs a run, checks it and writes the summary. Saves logs and histories if there is a violation.
 ///
 /// # Errors
-/// The run could not be made: that says nothing about the cluster, or the cluster does not even start.
+///
+/// Fails if the run could not be performed, for example because the cluster does not start. A violation is not an
+/// error.
 pub async fn run(options: &Options) -> Result<Summary> {
     let began = Instant::now();
     let seed = options
@@ -151,7 +153,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
             .push(format!("no write {budget:?} after the last fault"));
     }
     let back = nemesis.wait_in_sync(2 * budget).await;
-    // A little more traffic on what is whole again.
+    // Let the clients run briefly against the recovered cluster.
     sleep(Duration::from_secs(2)).await;
     let history = clients.stop().await?;
     let run_to = Mono::now().nanos();
@@ -221,7 +223,8 @@ pub async fn run(options: &Options) -> Result<Summary> {
     Ok(summary)
 }
 
-/// A cluster in sync with the clients' tables, and the faults that can be made of it. What cannot is added to `skipped`.
+/// Starts a cluster with the clients' tables, and returns the faults that it supports. Unsupported faults are added to
+/// `skipped`.
 async fn set_up(
     options: &Options,
     skipped: &mut Vec<(String, String)>,
@@ -273,7 +276,7 @@ async fn set_up(
     }
     let primary = Nemesis::first_sync(&mut cluster).await?;
     if !options.overload() {
-        // Faults come faster here than anything that the pause is for.
+        // Disable the protection against flapping, because faults follow each other quickly here.
         cluster
             .pgctl_ok(&["config", "set", "failover_pause_ms=0"])
             .await?;
@@ -297,7 +300,7 @@ async fn set_up(
     Ok((nemesis, chosen, announced))
 }
 
-/// Plays the steps until the time is up, and mends everything.
+/// Runs the schedule until the time is up, then heals all faults.
 async fn torment(
     options: &Options,
     nemesis: &mut Nemesis,
@@ -318,7 +321,7 @@ async fn torment(
         }
         let of_step = match nemesis.play(number, &step).await {
             Ok(of_step) => of_step,
-            // What was seen up to now is judged all the same.
+            // Still check the history recorded so far.
             Err(why) => {
                 nemesis.complaints.push(format!("step {number}: {why:#}"));
                 break;
@@ -333,7 +336,8 @@ async fn torment(
         }
         match step.rest {
             Rest::For(pause) => sleep(pause).await,
-            // Not in time is no complaint here: the next fault may come before a standby is back. In the end it is.
+            // A timeout is not an error here, because the next fault may start before a standby has recovered. It is an
+            // error at the end of the run.
             Rest::InSync => match operator {
                 None => drop(nemesis.wait_in_sync(budget).await),
                 // A stream of commands could keep the cluster from ever being in sync.
@@ -351,7 +355,8 @@ async fn torment(
     Ok(made)
 }
 
-/// What is there in the end; `None`, with a complaint, if it cannot be read.
+/// Reads the final data and checks that the standbys match. Records an error and returns `None` if the data cannot be
+/// read.
 async fn look(nemesis: &mut Nemesis, primary: &str) -> Option<Last> {
     let looked = async {
         let last = read_last(nemesis.cluster.node(primary).pg_address()?).await?;
@@ -384,7 +389,7 @@ fn disks(cluster: &mut Cluster, skipped: &mut Vec<(String, String)>) -> Disks {
     Disks::default()
 }
 
-/// Every way to the servers: any of several hosts, HAProxy, and each server by itself.
+/// Returns all client routes: multi-host connection strings, HAProxy, and each server directly.
 async fn routes(
     cluster: &Cluster,
     skipped: &mut Vec<(String, String)>,
@@ -434,7 +439,7 @@ async fn first_traffic(clients: &Clients) -> Result<()> {
     .await
 }
 
-/// Every standby ends up with what the primary has.
+/// Checks that every standby eventually has the primary's rows.
 async fn standbys_agree(cluster: &Cluster, primary: &str) -> Result<()> {
     let sum = "SELECT count(*), coalesce(sum(hashtextextended(client || '/' || seq, 0)), 0) FROM jepsen_set";
     let expected = cluster.node(primary).sql(sum).await?;
@@ -470,12 +475,12 @@ fn say(text: &str) {
     eprintln!("jepsen: {text}");
 }
 
-/// Makes a folder, and its parents.
+/// Creates a directory and its parents.
 fn make_dir(dir: &std::path::Path) -> Result<()> {
     std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))
 }
 
-/// Has every agent forget rules of safety. The layer that would hide it is turned off, too.
+/// Disables the given safety rules in every agent. Also disables the kernel lease, which would mask the effect.
 fn sabotage(cluster: &mut Cluster, rules: &str) {
     let names: Vec<String> = cluster.names();
     for name in names {

@@ -1,4 +1,4 @@
-//! What a run is to be.
+//! The command-line options of a run.
 
 use crate::nemesis::{Fault, choose, overload};
 use crate::operator::{self, Action};
@@ -87,10 +87,11 @@ pub struct Options {
 }
 
 impl Options {
-    /// How many servers and witnesses.
+    /// Returns the numbers of data nodes and witnesses.
     ///
     /// # Errors
-    /// `--nodes` means nothing.
+    ///
+    /// Fails if `--nodes` is invalid.
     pub fn shape(&self) -> Result<(usize, usize)> {
         match self.nodes.as_str() {
             "3" => Ok((3, 0)),
@@ -105,10 +106,11 @@ impl Options {
         self.nemeses.iter().any(|name| name == overload::NAME)
     }
 
-    /// The chosen faults.
+    /// Returns the selected faults.
     ///
     /// # Errors
-    /// `--nemeses` names one that does not exist.
+    ///
+    /// Fails if `--nemeses` contains an unknown name, or combines overload with faults.
     pub fn faults(&self) -> Result<Vec<Fault>> {
         if self.overload() {
             if self.nemeses.len() > 1 {
@@ -119,10 +121,11 @@ impl Options {
         choose(&self.nemeses).or_else(|why| bail!("--nemeses: {why}"))
     }
 
-    /// The chosen workloads.
+    /// Returns the selected workloads.
     ///
     /// # Errors
-    /// `--workloads` names one that does not exist.
+    ///
+    /// Fails if `--workloads` contains an unknown name.
     pub fn kinds(&self) -> Result<Vec<Kind>> {
         let mut kinds = Vec::new();
         for name in &self.workloads {
@@ -143,10 +146,11 @@ impl Options {
         Ok(kinds)
     }
 
-    /// The operator's actions, or `None` in a run without an operator.
+    /// Returns the operator's actions, or `None` in a run without an operator.
     ///
     /// # Errors
-    /// An action is unknown, or other options prevent the final checks.
+    ///
+    /// Fails if an action is unknown, or if other options prevent the final checks.
     pub fn actions(&self) -> Result<Option<Vec<Action>>> {
         if self.operator.is_empty() {
             return Ok(None);
@@ -162,10 +166,11 @@ impl Options {
             .or_else(|why| bail!("--operator: {why}"))
     }
 
-    /// The directory of the PostgreSQL binaries.
+    /// Returns the directory of the PostgreSQL binaries.
     ///
     /// # Errors
-    /// The version is not installed.
+    ///
+    /// Fails if the version is not installed.
     pub fn bin_dir(&self) -> Result<PathBuf> {
         let Some(version) = self.postgres else {
             return binaries::newest_postgres();
@@ -175,7 +180,7 @@ impl Options {
         found.with_context(|| format!("could not find PostgreSQL {version}; add it to PGCTL_TEST_PG_BINDIRS"))
     }
 
-    /// The command line that makes the same schedule again.
+    /// Returns the command line that reproduces the schedule.
     pub fn again(&self, seed: u64) -> String {
         let arguments = [
             (!self.operator.is_empty()).then(|| format!("--operator {}", self.operator.join(","))),

@@ -1,4 +1,4 @@
-//! `timeline.svg`: faults, reigns, acknowledgements and gaps of a run on one axis, for a person to look at.
+//! Draws `timeline.svg`, which shows a run's faults, primaries, acknowledgments and write gaps on one time axis.
 
 use super::summary::Summary;
 use crate::checker::Nanos;
@@ -6,27 +6,24 @@ use anyhow::{Context, Result};
 use std::fmt::Write;
 use std::path::Path;
 
-/// Where the axis begins and ends, pixels.
+/// The horizontal extent of the time axis, in pixels.
 const LEFT: f64 = 170.0;
 const RIGHT: f64 = 1_560.0;
 const ROW: f64 = 16.0;
-/// The height of the row of acknowledgements, pixels.
+/// The height of the acknowledgment histogram, in pixels.
 const TRAFFIC: f64 = 60.0;
-/// A time without an acknowledged write that is worth a mark, seconds.
+/// The shortest write gap to highlight, in seconds.
 const GAP_S: f64 = 1.0;
 const REIGNS: [&str; 6] = ["#4c78a8", "#f58518", "#54a24b", "#b279a2", "#9d755d", "#72b7b2"];
 
-/// Writes the picture into a folder.
-///
-/// # Errors
-/// The folder cannot be written.
+/// Writes `timeline.svg` into a directory.
 pub fn write(folder: &Path, summary: &Summary, run: (Nanos, Nanos), acked: &[Nanos]) -> Result<()> {
     let file = folder.join("timeline.svg");
     std::fs::write(&file, draw(summary, run, acked))
         .with_context(|| format!("cannot write {}", file.display()))
 }
 
-/// The picture. `acked` are the times of all acknowledgements, sorted.
+/// Returns the SVG text. `acked` holds the sorted times of all acknowledgments.
 fn draw(summary: &Summary, run: (Nanos, Nanos), acked: &[Nanos]) -> String {
     let length = run.1.saturating_sub(run.0) as f64 / 1e9;
     let mut picture = Picture {
@@ -38,7 +35,7 @@ fn draw(summary: &Summary, run: (Nanos, Nanos), acked: &[Nanos]) -> String {
     picture.reigns(summary);
     picture.faults(summary);
     let bottom = picture.y;
-    // Behind all the rest.
+    // Draw the axis first, so that it is behind the rows.
     let rows = std::mem::take(&mut picture.body);
     picture.axis(bottom);
     picture.body.push_str(&rows);
@@ -75,9 +72,9 @@ fn draw(summary: &Summary, run: (Nanos, Nanos), acked: &[Nanos]) -> String {
 
 struct Picture {
     body: String,
-    /// Of the run, seconds.
+    /// The duration of the run, in seconds.
     length: f64,
-    /// Where the next row begins.
+    /// The vertical position of the next row.
     y: f64,
 }
 
@@ -95,7 +92,7 @@ impl Picture {
         );
     }
 
-    /// A bar that tells more when the pointer rests on it.
+    /// Draws a bar with a tooltip.
     fn bar(&mut self, from: f64, to: f64, height: f64, colour: &str, tells: &str) {
         let (x, y) = (self.x(from), self.y);
         let width = (self.x(to) - x).max(1.5);
@@ -106,7 +103,7 @@ impl Picture {
         );
     }
 
-    /// Acknowledgements by time, and the gaps between them.
+    /// Draws the histogram of acknowledgments and highlights the gaps.
     fn traffic(&mut self, run: (Nanos, Nanos), acked: &[Nanos]) {
         self.label("acknowledged");
         let columns = (RIGHT - LEFT) as usize / 2;
@@ -137,7 +134,7 @@ impl Picture {
         self.y += TRAFFIC + 10.0;
     }
 
-    /// Who wrote when, a row for each server.
+    /// Draws one row per server with the periods in which it was primary.
     fn reigns(&mut self, summary: &Summary) {
         let mut servers: Vec<&str> = summary.reigns.iter().map(|reign| reign.server.as_str()).collect();
         servers.sort_unstable();
@@ -163,7 +160,7 @@ impl Picture {
         self.y += 10.0;
     }
 
-    /// A row for each kind of fault, in the order in which they came.
+    /// Draws one row per kind of fault, in order of first occurrence.
     fn faults(&mut self, summary: &Summary) {
         let mut kinds: Vec<&str> = Vec::new();
         for fault in &summary.faults {

@@ -1,10 +1,10 @@
-//! What is printed for a person.
+//! Prints progress and the final report.
 
 use super::Summary;
 use crate::checker::{Nanos, Outcome};
 use crate::nemesis::Made;
 
-/// Tells of the faults of a step, when they are over.
+/// Logs the faults of a step after they have been healed.
 pub fn tell(run_from: Nanos, made: &[Made]) {
     for one in made {
         let since = |at: Nanos| at.saturating_sub(run_from) as f64 / 1e9;

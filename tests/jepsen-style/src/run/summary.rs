@@ -1,4 +1,4 @@
-//! `summary.json`.
+//! Builds and writes `summary.json`.
 
 use super::{Options, Story, make_dir};
 use crate::checker::recovery::longest_gap;
@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-/// A run in figures. Times of the run are seconds since the clients began.
+/// The results of a run. Times are seconds since the clients started.
 #[derive(Debug, Default, Serialize)]
 pub struct Summary {
-    /// No violation, and enough traffic.
+    /// True if there was no violation and enough traffic.
     pub held: bool,
     pub seed: u64,
-    /// What makes the same schedule again.
+    /// The command that reproduces the schedule.
     pub again: String,
     pub time_s: u64,
     pub nodes: String,
@@ -23,35 +23,35 @@ pub struct Summary {
     pub profile: String,
     pub nemeses: Vec<String>,
     pub workloads: Vec<String>,
-    /// What this machine cannot do, and why.
+    /// The faults and features that were unavailable, with the reason.
     pub skipped: BTreeMap<String, String>,
     pub faults: Vec<FaultSummary>,
     /// The operator's main commands, by kind and outcome.
     pub commands: operator::Counts,
-    /// Acknowledged writes and confirmed reads, of each workload and together.
+    /// The total number of acknowledged writes and confirmed reads. `acked_of` has it by workload.
     pub acked: u64,
     pub acked_of: BTreeMap<&'static str, u64>,
-    /// Calls of unknown end, as far as checkers count them.
+    /// The number of calls with an unknown outcome, in the workloads that record them.
     pub unknown: u64,
     /// Failed calls and connections by reason, the most frequent first; at most 15.
     pub failed: Vec<(u64, String)>,
-    /// Acknowledged writes that are not there.
+    /// The number of acknowledged writes that are missing.
     pub lost: u64,
     pub violations: Vec<String>,
     pub findings: Vec<Finding>,
-    /// Who wrote when.
+    /// The periods in which each server was primary.
     pub reigns: Vec<ReignSummary>,
     pub longest_gap_ms: u64,
     pub longest_gap_at_s: f64,
-    /// How many epochs of which cause.
+    /// The number of epochs, by cause.
     pub epochs: BTreeMap<String, u64>,
     pub agents_ended_by_themselves: u64,
     pub took_s: u64,
-    /// Where histories and logs are, if they were kept.
+    /// The directory with the histories and logs, if they were saved.
     pub evidence: Option<String>,
 }
 
-/// One fault.
+/// The timing and effect of one fault.
 #[derive(Debug, Serialize)]
 pub struct FaultSummary {
     pub step: u64,
@@ -61,11 +61,11 @@ pub struct FaultSummary {
     pub undone_s: f64,
     /// The longest time without an acknowledged write from this fault to the next step.
     pub gap_ms: u64,
-    /// Why it could not be made.
+    /// The error, if the fault could not be injected.
     pub note: Option<String>,
 }
 
-/// One server writing one timeline.
+/// The period in which one server acknowledged writes on one timeline.
 #[derive(Debug, Serialize)]
 pub struct ReignSummary {
     pub timeline: u32,
@@ -75,7 +75,7 @@ pub struct ReignSummary {
     pub acks: u64,
 }
 
-/// Puts the figures together.
+/// Computes the summary of a run.
 pub fn make(options: &Options, seed: u64, story: &Story, findings: Vec<Finding>, took: Duration) -> Summary {
     let since = |at: Nanos| at.saturating_sub(story.run.0) as f64 / 1e9;
     let acked: Vec<Nanos> = story.history.acks.iter().map(|ack| ack.acked).collect();
@@ -167,10 +167,7 @@ pub fn make(options: &Options, seed: u64, story: &Story, findings: Vec<Finding>,
 }
 
 impl Summary {
-    /// Writes `summary.json` into a folder.
-    ///
-    /// # Errors
-    /// The folder cannot be written.
+    /// Writes `summary.json` into a directory.
     pub fn write(&self, folder: &Path) -> Result<()> {
         make_dir(folder)?;
         let file = folder.join("summary.json");

@@ -1,4 +1,4 @@
-//! Which checkers are asked about what.
+//! Runs the checkers that apply to a run's workloads and mode.
 
 use super::{Options, Story};
 use crate::checker::recovery::Calm;
@@ -8,13 +8,13 @@ use crate::checker::{
 use crate::nemesis::Made;
 use crate::workload::{ACCOUNTS, Kind, Last, TOTAL};
 
-/// How many steps the search for an order of one register's calls may take.
+/// The step budget of the linearizability search for one register.
 const SEARCH_STEPS: u64 = 2_000_000;
 
 /// A committed row of two numbers takes more WAL than this, in bytes.
 const ROW_BYTES: u64 = 64;
 
-/// Every checker's finding.
+/// Returns the findings of all applicable checkers.
 pub fn judge(options: &Options, kinds: &[Kind], story: &Story) -> Vec<Finding> {
     let history = &story.history;
     let mut findings = vec![one_writer::check(&history.acks)];
@@ -42,9 +42,9 @@ pub fn judge(options: &Options, kinds: &[Kind], story: &Story) -> Vec<Finding> {
     let Some(last) = &story.last else {
         return findings;
     };
-    // What was acknowledged may be lost, within the bound: nothing more can be said of what was read.
+    // Async mode may lose acknowledged writes within its bound, so the checks on reads do not apply.
     let synchronous = options.mode != "async";
-    // A procedure's rows are in the same table as the set's: either of them is reason enough to look.
+    // The set and procedure workloads share a table, so check it once if either of them ran.
     let rows = kinds
         .iter()
         .find(|kind| matches!(kind, Kind::Set | Kind::Procedure));
@@ -88,7 +88,8 @@ pub fn judge(options: &Options, kinds: &[Kind], story: &Story) -> Vec<Finding> {
     findings
 }
 
-/// The seconds of normal traffic that a run must contain. Overload deliberately starves clients and delays replay.
+/// Returns the seconds of normal traffic that a run must contain. Overload deliberately starves clients and delays
+/// replay.
 fn traffic_seconds(options: &Options) -> u64 {
     if options.overload() {
         options.time.div_ceil(20)
@@ -97,7 +98,7 @@ fn traffic_seconds(options: &Options) -> u64 {
     }
 }
 
-/// The looks at standbys, of which there must be enough that had to show something.
+/// Checks the standby reads, and that enough of them were conclusive.
 fn read_after_write(options: &Options, story: &Story) -> Finding {
     let mut finding = stale::check(&story.history.looks);
     let needed = traffic_seconds(options) / 2;
@@ -110,7 +111,7 @@ fn read_after_write(options: &Options, story: &Story) -> Finding {
     finding
 }
 
-/// That there was enough traffic to show anything, and what no client can see.
+/// Checks that the run had enough traffic and faults, and reports the errors that clients cannot observe.
 fn the_run_itself(options: &Options, kinds: &[Kind], story: &Story) -> Finding {
     let mut finding = Finding::new("the run itself", story.made.len() as u64);
     for kind in kinds {
@@ -138,7 +139,7 @@ fn the_run_itself(options: &Options, kinds: &[Kind], story: &Story) -> Finding {
     finding
 }
 
-/// The registers' calls, with a look at each in the end.
+/// Returns the register calls, followed by one read of each register's final value.
 fn registers(story: &Story, last: &Last) -> Vec<register::Op> {
     let mut ops = story.history.ops.clone();
     let mut keys: Vec<u32> = ops.iter().map(|op| op.key).collect();
@@ -165,7 +166,7 @@ fn failovers(story: &Story) -> u64 {
     failovers.count() as u64
 }
 
-/// From the end of each step's faults to the beginning of the next one's.
+/// Returns the periods between healing one step's faults and injecting the next step's.
 fn calms(made: &[Made], healed: Nanos, end: Nanos) -> Vec<Calm> {
     let mut calms: Vec<Calm> = Vec::new();
     for (i, one) in made.iter().enumerate() {

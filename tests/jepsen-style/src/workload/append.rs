@@ -1,4 +1,4 @@
-//! Serializable transactions of one to four steps on lists.
+//! The list append workload: serializable transactions of one to four steps.
 
 use super::client::{Attempt, Timing, Workload, now};
 use super::link::{CONFIRM, Failed, Link, Rows, TIMELINE, text, timeline};
@@ -7,7 +7,7 @@ use crate::rng::Rng;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// How many transactions use a list, about, before the clients go on to the next ones.
+/// The approximate number of transactions per list, after which the clients move to new lists.
 const TXNS_PER_LIST: u64 = 40;
 
 /// How many lists are in use at a time.
@@ -20,12 +20,12 @@ pub struct Append {
     txns_of_all: Arc<AtomicU64>,
     lists: u64,
     next_element: u64,
-    /// What they did and saw.
+    /// The recorded transactions.
     pub txns: Vec<Txn>,
 }
 
 impl Append {
-    /// The workload of the client with this number, on `lists` lists; the counter is shared by all clients.
+    /// Creates the workload for client `number`, on `lists` lists. All clients share the counter.
     pub fn new(name: &str, number: u32, lists: u64, txns_of_all: Arc<AtomicU64>) -> Append {
         Append {
             name: name.to_owned(),
@@ -36,7 +36,7 @@ impl Append {
         }
     }
 
-    /// Runs the steps; `Ok` with the timeline if all is ready for the commit.
+    /// Runs the steps without committing. Returns the server's timeline.
     async fn steps(
         &mut self,
         link: &Link,
@@ -53,7 +53,7 @@ impl Append {
             if rng.chance(50) {
                 self.next_element += 1;
                 let element = self.next_element;
-                // Noted before it is sent: from now on it may be there.
+                // Record the step before sending it, because it may take effect even if the call fails.
                 txn.steps.push(Step::Append { list, element });
                 let update = format!("UPDATE jepsen_append SET v = v || {element}::bigint WHERE k = {list}");
                 link.run(&update, timing.statement).await?;
@@ -112,7 +112,7 @@ fn given_up(why: Failed) -> Attempt {
     }
 }
 
-/// Ends a transaction whose commit was not asked for.
+/// Rolls back a transaction that failed before `COMMIT` was sent.
 pub async fn rolled_back(link: &Link, timing: &Timing, why: Failed) -> Attempt {
     match (&why, link.run("ROLLBACK", timing.statement).await) {
         (Failed::Refused(why), Ok(_)) => Attempt::Refused(why.clone()),
@@ -120,7 +120,7 @@ pub async fn rolled_back(link: &Link, timing: &Timing, why: Failed) -> Attempt {
     }
 }
 
-/// Reads `{1,2,3}`.
+/// Parses an array literal such as `{1,2,3}`.
 pub fn elements(text: Option<&str>) -> Option<Vec<u64>> {
     let inner = text?.strip_prefix('{')?.strip_suffix('}')?;
     if inner.is_empty() {

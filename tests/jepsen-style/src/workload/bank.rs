@@ -1,4 +1,4 @@
-//! Transfers between accounts, and looks at all of them.
+//! The bank workload: transfers between accounts, and reads of all balances.
 
 use super::append::rolled_back;
 use super::client::{Attempt, Timing, Workload, now};
@@ -7,22 +7,21 @@ use crate::checker::bank::Read;
 use crate::rng::Rng;
 use std::collections::BTreeMap;
 
-/// How many accounts there are.
 pub const ACCOUNTS: u32 = 8;
 
-/// How much money there is.
+/// The sum of all balances.
 pub const TOTAL: i64 = 100 * ACCOUNTS as i64;
 
-/// One client's transfers and looks.
+/// One client's transfers and reads.
 #[derive(Debug)]
 pub struct Bank {
     name: String,
-    /// What its confirmed looks saw.
+    /// The results of the confirmed reads.
     pub reads: Vec<Read>,
 }
 
 impl Bank {
-    /// The workload of the client of this name.
+    /// Creates the workload for the named client.
     pub fn new(name: &str) -> Bank {
         Bank {
             name: name.to_owned(),
@@ -70,7 +69,7 @@ impl Workload for Bank {
     }
 }
 
-/// Moves money if there is enough, up to the commit.
+/// Transfers `amount` if the balance allows it, without committing. Returns the server's timeline.
 async fn transfer(link: &Link, timing: &Timing, from: u64, to: u64, amount: u64) -> Result<u32, Failed> {
     link.run("BEGIN ISOLATION LEVEL SERIALIZABLE", timing.statement)
         .await?;
@@ -90,7 +89,7 @@ async fn transfer(link: &Link, timing: &Timing, from: u64, to: u64, amount: u64)
     timeline(text(&rows, 0)).ok_or_else(|| Failed::Broken("an answer without a timeline".to_owned()))
 }
 
-/// Reads `0 100,1 95`.
+/// Parses balances in the format `0 100,1 95`.
 pub fn balances(text: &str) -> BTreeMap<u32, i64> {
     text.split(',')
         .filter_map(|one| {

@@ -1,4 +1,4 @@
-//! One client: connects, calls, remembers, and connects again.
+//! The client loop: connects, runs a workload's calls, records the results, and reconnects.
 
 use super::link::{Link, Route};
 use crate::checker::Nanos;
@@ -10,58 +10,59 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// How long a client waits for what.
+/// A client's timeouts and pauses.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    /// For a connection, each address.
+    /// The connection timeout for each address.
     pub connect: Duration,
-    /// For the answer to one statement.
+    /// The timeout for one statement.
     pub statement: Duration,
-    /// Between two calls.
+    /// The pause between two calls.
     pub pace: Duration,
-    /// Before the next attempt to connect.
+    /// The pause before reconnecting.
     pub retry: Duration,
 }
 
-/// What a call came to.
+/// The result of one call.
 #[derive(Debug)]
 pub enum Attempt {
-    /// A write was acknowledged: of a transaction, its commit was `sent` at that moment.
+    /// A write was acknowledged. For a transaction, `sent` is the time at which `COMMIT` was sent.
     Acked { sent: Nanos, timeline: u32 },
-    /// Several writes were acknowledged on the way, and then the call ended well or, for this reason, the connection.
+    /// The call had several writes acknowledged. `broken` holds the error if the connection then failed.
     Went {
         writes: Vec<Write>,
         broken: Option<String>,
     },
-    /// Nothing was acknowledged; the connection is good for the next call.
+    /// Nothing was acknowledged, and the connection is still usable.
     Refused(String),
-    /// Nothing was acknowledged, and the connection is to be given up.
+    /// Nothing was acknowledged, and the connection must be closed.
     Broken(String),
 }
 
 /// One acknowledged write.
 #[derive(Clone, Copy, Debug)]
 pub struct Write {
-    /// When it was sent, or began, at the earliest.
+    /// The earliest time at which the write can have been sent or started.
     pub sent: Nanos,
-    /// When the acknowledgement arrived.
+    /// The time at which the acknowledgment arrived.
     pub acked: Nanos,
-    /// The timeline that it was written on.
+    /// The timeline of the write.
     pub timeline: u32,
 }
 
-/// What a client calls, and its memory of it.
+/// Generates a client's calls and records their results.
 pub trait Workload: Send {
-    /// Makes one call and remembers what is to be checked of it.
+    /// Makes one call and records what the checkers need.
     fn call(&mut self, link: &Link, rng: &mut Rng, timing: &Timing) -> impl Future<Output = Attempt> + Send;
 
-    /// The server that acknowledged the last call, if the call asked. Otherwise it is the connection's first server.
+    /// Returns the server that acknowledged the last call, if the call queried it. Otherwise the connection's initial
+    /// server is assumed.
     fn server(&self) -> Option<&str> {
         None
     }
 }
 
-/// What all clients of a run have seen up to now, for whoever waits for it.
+/// Progress counters that the clients share and the nemesis polls.
 #[derive(Debug, Default)]
 pub struct Live {
     acked: AtomicU64,
@@ -69,27 +70,27 @@ pub struct Live {
 }
 
 impl Live {
-    /// Acknowledged writes so far.
+    /// Returns the number of acknowledged writes so far.
     pub fn acked(&self) -> u64 {
         self.acked.load(Ordering::Relaxed)
     }
 
-    /// When the acknowledged write was sent that was sent last.
+    /// Returns the latest send time among the acknowledged writes.
     pub fn last_sent(&self) -> Nanos {
         self.last_sent.load(Ordering::Relaxed)
     }
 }
 
-/// What one client saw, beside what its workload remembers.
+/// A client's records that are independent of its workload.
 #[derive(Debug, Default)]
 pub struct Seen {
     /// Every acknowledged write.
     pub acks: Vec<Ack>,
-    /// Why calls and connections failed, and how often.
+    /// The number of failed calls and connection attempts, by error message.
     pub failures: BTreeMap<String, u64>,
 }
 
-/// A client.
+/// A client that runs one workload over one route.
 pub struct Client<W> {
     pub name: String,
     pub route: Route,
@@ -99,7 +100,7 @@ pub struct Client<W> {
 }
 
 impl<W: Workload> Client<W> {
-    /// Goes on, through whatever happens, until told to stop; counts in each of `live`.
+    /// Runs until `stopped` is set, reconnecting after failures. Updates every counter in `live`.
     pub async fn run(mut self, live: &[&Live], stopped: watch::Receiver<bool>) -> (W, Seen) {
         let mut seen = Seen::default();
         while !*stopped.borrow() {
@@ -117,7 +118,7 @@ impl<W: Workload> Client<W> {
         (self.workload, seen)
     }
 
-    /// Calls until the connection breaks, and tells why.
+    /// Makes calls until the client is stopped or the connection fails. Returns the error in the latter case.
     async fn serve(
         &mut self,
         link: &Link,
@@ -178,7 +179,7 @@ impl<W: Workload> Client<W> {
     }
 }
 
-/// The present moment.
+/// Returns the current monotonic time.
 pub fn now() -> Nanos {
     lab::Mono::now().nanos()
 }

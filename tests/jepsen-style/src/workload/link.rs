@@ -14,7 +14,7 @@ const READ_ONLY_SQL_TRANSACTION: &str = "25006";
 /// How a client finds its server.
 #[derive(Clone, Debug)]
 pub enum Route {
-    /// One server, whatever it is by now. Such a client stays with an old primary on purpose.
+    /// One fixed server, whatever its role. This client deliberately stays with an old primary.
     Direct { name: String, server: SocketAddr },
     /// A libpq host list with `target_session_attrs=read-write`.
     AnyOf(Vec<SocketAddr>),
@@ -25,7 +25,7 @@ pub enum Route {
 }
 
 impl Route {
-    /// For messages.
+    /// Returns a name for messages.
     pub fn name(&self) -> &str {
         match self {
             Route::Direct { name, .. } => name,
@@ -35,12 +35,12 @@ impl Route {
         }
     }
 
-    /// Whether it leads to one server only.
+    /// Returns whether the route always leads to the same server.
     pub fn is_loyal(&self) -> bool {
         matches!(self, Route::Direct { .. })
     }
 
-    /// The one server that it leads to, and its name.
+    /// Returns the server's name and address for a direct route.
     pub fn only_server(&self) -> Option<(String, SocketAddr)> {
         match self {
             Route::Direct { name, server } => Some((name.clone(), *server)),
@@ -48,10 +48,12 @@ impl Route {
         }
     }
 
-    /// Connects.
+    /// Opens a connection.
     ///
     /// # Errors
-    /// No server answers within `patience` (each), or none of several takes writes.
+    ///
+    /// Fails if no server responds within `patience`, which applies per address, or if no server in a host list accepts
+    /// writes.
     pub async fn connect(&self, patience: Duration) -> Result<Link> {
         let target = match self {
             Route::Direct { server, .. } | Route::Proxy(server) | Route::Pooler(server) => {
@@ -63,17 +65,16 @@ impl Route {
     }
 }
 
-/// Why a statement has no result.
+/// The reason why a statement failed.
 #[derive(Debug)]
 pub enum Failed {
-    /// The server refused it, and the connection goes on: for messages.
+    /// The server rejected the statement, and the connection is still usable.
     Refused(String),
-    /// No answer in time, or no connection any more.
+    /// The statement timed out or the connection was lost.
     Broken(String),
 }
 
 impl Failed {
-    /// What happened.
     pub fn why(&self) -> &str {
         match self {
             Failed::Refused(why) | Failed::Broken(why) => why,
@@ -81,7 +82,7 @@ impl Failed {
     }
 }
 
-/// What the server said while a statement ran, and when it arrived.
+/// The server's notices during a statement, with their arrival times.
 pub type Notices = Vec<(Nanos, String)>;
 
 /// An open connection.
@@ -89,7 +90,7 @@ pub struct Link {
     client: Connection,
     /// The server's own address, also behind a proxy.
     pub server: String,
-    /// The identity of its database.
+    /// The server's system identifier.
     pub database: String,
 }
 
@@ -113,17 +114,15 @@ impl Link {
         })
     }
 
-    /// Runs one statement. A success that came with a warning is none: a wait for standbys that was cancelled ends so.
-    ///
-    /// # Errors
-    /// See [`Failed`].
+    /// Runs one statement. A success with a warning counts as a failure, because that is how a canceled wait for
+    /// standbys ends.
     pub async fn run(&self, statement: &str, patience: Duration) -> Result<Rows, Failed> {
         let answer = timeout(patience, self.client.query(statement)).await;
         let rows = match answer {
             Err(_) => return Err(Failed::Broken("no answer in time".to_owned())),
             Ok(Ok(rows)) => rows,
             Ok(Err(error)) => {
-                // The classes that end the connection, or come from a server that is going down.
+                // These SQLSTATE classes close the connection or indicate that the server is shutting down.
                 let ends = error.code.as_deref().is_none_or(|code| {
                     code == READ_ONLY_SQL_TRANSACTION
                         || matches!(code.get(..2), Some("57" | "58" | "53" | "XX"))
@@ -142,38 +141,35 @@ impl Link {
         Ok(rows)
     }
 
-    /// What the server has said since this was last asked, up to the first warning.
+    /// Returns the notices received since the last call, up to the first warning.
     pub fn heard(&self) -> Notices {
         let notices = self.client.take_notices().into_iter();
         notices.map(|(at, text)| (at.nanos(), text)).collect()
     }
 
-    /// Whether this server takes no writes. To be asked before a write on a route that leads to standbys too, so that
-    /// what they refuse does not count as unknown.
-    ///
-    /// # Errors
-    /// See [`Failed`].
+    /// Returns whether the server is in recovery. Direct routes check this before a write, so that a standby's
+    /// rejection is not recorded as an unknown outcome.
     pub async fn is_standby(&self, patience: Duration) -> Result<bool, Failed> {
         let rows = self.run("SELECT pg_is_in_recovery()", patience).await?;
         Ok(text(&rows, 0) != Some("f"))
     }
 }
 
-/// A field of the first row.
+/// Returns a column of the first row.
 pub fn text(rows: &Rows, field: usize) -> Option<&str> {
     rows.first()?.get(field)?.as_deref()
 }
 
-/// What a query adds to its row so that its client knows the timeline that it wrote.
+/// An expression for the timeline that the server is writing.
 pub const TIMELINE: &str = "substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)";
 
 /// An expression for the server's own address.
 pub const SERVER: &str = "host(inet_server_addr()) || ':' || inet_server_port()";
 
-/// Reads [`TIMELINE`].
+/// Parses the result of [`TIMELINE`].
 pub fn timeline(text: Option<&str>) -> Option<u32> {
     u32::from_str_radix(text?, 16).ok()
 }
 
-/// Makes a transaction that only read wait for the standbys too: it writes this to the WAL and nothing else.
+/// An expression that writes a WAL message, so that an otherwise read-only transaction waits for the standbys.
 pub const CONFIRM: &str = "pg_logical_emit_message(true, 'jepsen', '')";

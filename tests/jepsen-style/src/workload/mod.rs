@@ -1,8 +1,8 @@
-//! Clients: what they ask for, and what they remember of it.
+//! The client workloads and the histories that they record.
 //!
-//! A read counts only if it is *confirmed*: it runs in a transaction that also writes to the WAL, so that its commit waits
-//! for the standbys as any write does, and everything it saw lies before it. Plain reads on an old primary are stale until
-//! its fence, which the documentation says and no checker holds against it.
+//! A read counts only if it is *confirmed*: its transaction also writes to the WAL, so its commit waits for the
+//! standbys like any write, and everything that it saw precedes that commit. Plain reads on an old primary may be stale
+//! until it is fenced. That is documented behavior, so no checker tests it.
 
 mod append;
 mod bank;
@@ -24,7 +24,7 @@ pub use register::Register;
 pub use set::Set;
 pub use tables::{Last, prepare, read_last, read_set};
 
-/// Which workload.
+/// The kind of workload.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
     /// Inserts into a set.
@@ -35,14 +35,14 @@ pub enum Kind {
     Append,
     /// Transfers between accounts.
     Bank,
-    /// Inserts, and looks for them at standbys.
+    /// Inserts, followed by reads on standbys.
     ReadAfterWrite,
-    /// A procedure that commits.
+    /// A stored procedure that commits repeatedly.
     Procedure,
 }
 
 impl Kind {
-    /// All of them, in the order in which they are shown.
+    /// Every kind, in display order.
     pub const ALL: [Kind; 6] = [
         Kind::Set,
         Kind::Register,
@@ -52,8 +52,8 @@ impl Kind {
         Kind::Procedure,
     ];
 
-    /// Whether a client of this kind goes this way. A procedure is called on one server, to see what that server does with it;
-    /// whoever looks at standbys writes where all others write.
+    /// Returns whether this workload runs a client on `route`. The procedure workload tests one server's behavior, so
+    /// it uses only direct routes. The read-after-write workload uses only routes that follow the primary.
     pub fn takes(self, route: &Route) -> bool {
         match self {
             // Only this workload asks which server ran each statement.
@@ -64,7 +64,7 @@ impl Kind {
         }
     }
 
-    /// As the command line and the report call it.
+    /// Returns the name used on the command line and in the report.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Set => "set",

@@ -1,7 +1,8 @@
-//! A procedure that inserts and commits for seconds, and says of each commit that it is done.
+//! The procedure workload: a stored procedure inserts and commits for several seconds, and reports each commit in a
+//! notice.
 //!
-//! Only this goes on in a server process whose main process was killed: all others notice it when they next wait, for a client
-//! or for a standby. It waits for a program instead, which notices nothing.
+//! This exposes orphaned backends. After the postmaster is killed, a backend normally notices at its next wait for a
+//! client or a standby. The procedure waits for an external program instead, so its backend keeps running.
 
 use super::client::{Attempt, Timing, Workload, Write, now};
 use super::link::{Link, Notices, timeline};
@@ -11,16 +12,17 @@ use lab::Mono;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// How many rows one call inserts: some four seconds of them.
+/// The number of rows per call, which takes about four seconds.
 const ROWS: u64 = 70;
 
-/// How long the client rests after a call.
+/// The pause after a call.
 const REST: Duration = Duration::from_secs(2);
 
-/// How much earlier than the server's clock says a row may have begun, because its clock is read at another moment here.
+/// The margin for converting the server's wall clock to the monotonic clock, since the two are not read at the same
+/// instant.
 const CLOCKS_NS: u64 = 1_000_000;
 
-/// What is made before the run.
+/// The SQL that creates the procedure before the run.
 pub const DEFINITION: &str = "
     CREATE TABLE jepsen_nothing (nothing text);
     CREATE PROCEDURE jepsen_insert(client int, from_seq bigint, rows int) LANGUAGE plpgsql AS $$
@@ -43,12 +45,12 @@ pub const DEFINITION: &str = "
 pub struct Procedure {
     number: u32,
     next: u64,
-    /// What became of the rows.
+    /// The outcome of each row.
     pub history: History,
 }
 
 impl Procedure {
-    /// The workload of the client with this number.
+    /// Creates the workload for client `number`.
     pub fn new(number: u32) -> Procedure {
         Procedure {
             number,
@@ -57,7 +59,7 @@ impl Procedure {
         }
     }
 
-    /// Takes note of what the server said was committed.
+    /// Records the commits that the notices report.
     fn note(&mut self, heard: Notices) -> Vec<Write> {
         let mut writes = Vec::new();
         for (acked, said) in heard {
@@ -87,7 +89,7 @@ impl Workload for Procedure {
         let silent: Vec<Element> = all
             .filter(|element| !self.history.acked.contains(element))
             .collect();
-        // Each may be there: what the server said may have been lost on the way.
+        // Any of these may have committed, because its notice may have been lost.
         self.history.unknown.extend(silent);
         let broken = ended.err().map(|why| why.why().to_owned());
         if broken.is_none() {
@@ -98,7 +100,8 @@ impl Workload for Procedure {
     }
 }
 
-/// Reads what the procedure says: the row, its timeline, and when it began, in microseconds since 1970.
+/// Parses a commit notice into the row's sequence number, its timeline, and its start time in microseconds since the
+/// Unix epoch.
 fn committed(said: &str) -> Option<(u64, u32, u64)> {
     let mut words = said.strip_prefix("committed ")?.split(' ');
     let (seq, written_on, began) = (words.next()?, words.next(), words.next()?);

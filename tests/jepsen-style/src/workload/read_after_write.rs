@@ -1,4 +1,4 @@
-//! Inserts, each followed by a look at a standby that has come so far.
+//! The read-after-write workload: each insert is followed by a read on a standby that has replayed it.
 
 use super::client::{Attempt, Timing, Workload, now};
 use super::link::{Link, Route, TIMELINE, text, timeline};
@@ -8,10 +8,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long a standby may take to come so far, before the client looks all the same and goes on.
+/// How long to wait for a standby to replay the insert before reading anyway.
 const PATIENCE: Duration = Duration::from_millis(1_500);
 
-/// Between two questions to a standby.
+/// The interval between two polls of a standby.
 const POLL: Duration = Duration::from_millis(10);
 
 /// A server, and the connection to it if there is one.
@@ -21,17 +21,17 @@ struct Follower {
     link: Option<Link>,
 }
 
-/// One client's inserts and looks.
+/// One client's inserts and standby reads.
 pub struct ReadAfterWrite {
     number: u32,
     seq: u64,
     followers: Vec<Follower>,
-    /// What the standbys showed.
+    /// The results of the standby reads.
     pub looks: Vec<Look>,
 }
 
 impl ReadAfterWrite {
-    /// The workload of the client with this number, which looks at these servers.
+    /// Creates the workload for client `number`, which reads from `servers`.
     pub fn new(number: u32, servers: &[(String, SocketAddr)]) -> ReadAfterWrite {
         let follower = |(name, server): &(String, SocketAddr)| Follower {
             name: name.clone(),
@@ -49,7 +49,7 @@ impl ReadAfterWrite {
         }
     }
 
-    /// Looks at one server, if it is a standby that answers.
+    /// Reads the latest row on one server, if that server is a reachable standby.
     async fn look(&mut self, which: usize, written_to: u64, timeline: u32, timing: &Timing) {
         let follower = &mut self.followers[which];
         if follower.link.is_none() {
@@ -73,7 +73,7 @@ impl ReadAfterWrite {
                 }
             }
         };
-        // Asked only after that, by a statement that sees at least what was there then.
+        // Read after querying the replay position, so that the snapshot includes everything replayed by then.
         match link.run(&select, timing.statement).await {
             Ok(rows) => self.looks.push(Look {
                 who: format!("{}/{}", self.number, self.seq),
@@ -104,7 +104,7 @@ impl Workload for ReadAfterWrite {
         let Some(written_on) = written_on else {
             return Attempt::Broken("an insert without a timeline".to_owned());
         };
-        // At least the end of the commit. If the server is none any more, the row is acknowledged all the same.
+        // This LSN is at or after the end of the commit. If the query fails, the row still counts as acknowledged.
         let position = link
             .run("SELECT pg_current_wal_insert_lsn()", timing.statement)
             .await;
@@ -119,7 +119,7 @@ impl Workload for ReadAfterWrite {
     }
 }
 
-/// How far a server is: `Some(None)` if it is no standby, `None` if it does not answer.
+/// Returns a server's replay position: `Some(None)` if it is not a standby, and `None` if it does not respond.
 async fn standby(link: &Link, timing: &Timing) -> Option<Option<Standby>> {
     let ask = "SELECT pg_is_in_recovery(), pg_last_wal_replay_lsn(), \
                (SELECT received_tli FROM pg_stat_wal_receiver WHERE status = 'streaming')";

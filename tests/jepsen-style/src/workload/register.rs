@@ -1,4 +1,4 @@
-//! Registers: read, write and compare-and-set, each in one statement.
+//! The register workload: read, write and compare-and-set, each as one statement.
 
 use super::client::{Attempt, Timing, Workload, now};
 use super::link::{CONFIRM, Link, Rows, TIMELINE, text, timeline};
@@ -7,8 +7,8 @@ use crate::rng::Rng;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// How many calls a register gets, about, before its clients go on to the next ones: the search for an order of the calls
-/// takes long for long histories.
+/// The approximate number of calls per register, after which the clients move to new ones. The linearizability search
+/// is slow on long histories.
 const CALLS_PER_KEY: u64 = 120;
 
 /// How many registers are in use at a time.
@@ -19,21 +19,21 @@ const KEYS_AT_ONCE: u64 = 3;
 pub struct Register {
     calls_of_all: Arc<AtomicU64>,
     keys: u64,
-    /// The last value seen of a register: what a compare-and-set expects.
+    /// The key and value that this client saw last. A compare-and-set uses it as the expected value.
     last: (u32, u64),
     next_value: u64,
-    /// What was called, and what came back.
+    /// The recorded calls and their results.
     pub ops: Vec<Op>,
 }
 
 impl Register {
-    /// The workload of the client with this number, on `keys` registers; the counter is shared by all clients.
+    /// Creates the workload for client `number`, on `keys` registers. All clients share the counter.
     pub fn new(number: u32, keys: u64, calls_of_all: Arc<AtomicU64>) -> Register {
         Register {
             calls_of_all,
             keys,
             last: (0, 0),
-            // Every value is written once, so that a read tells whose write it saw.
+            // Each value is written only once, so that a read identifies the write that it saw.
             next_value: u64::from(number) * 1_000_000_000,
             ops: Vec::new(),
         }
@@ -65,7 +65,7 @@ impl Workload for Register {
             Call::Write(to) => {
                 format!("UPDATE jepsen_register SET v = {to} WHERE k = {key} RETURNING {TIMELINE}, v")
             }
-            // One that changes nothing saw something, and must be confirmed as a read is.
+            // A failed compare-and-set is a read, so it must be confirmed like one.
             Call::Cas { from, to } => format!(
                 "WITH done AS (UPDATE jepsen_register SET v = {to} WHERE k = {key} AND v = {from} RETURNING v) \
                  SELECT {TIMELINE}, (SELECT v FROM done), {CONFIRM}"

@@ -1,4 +1,4 @@
-//! Inserts of rows that are all different.
+//! The set workload: inserts of unique rows.
 
 use super::client::{Attempt, Timing, Workload, now};
 use super::link::{Link, SERVER, TIMELINE, text, timeline};
@@ -11,12 +11,12 @@ pub struct Set {
     number: u32,
     seq: u64,
     server: Option<String>,
-    /// What became of them.
+    /// The outcome of each insert.
     pub history: History,
 }
 
 impl Set {
-    /// The workload of the client with this number.
+    /// Creates the workload for client `number`.
     pub fn new(number: u32) -> Set {
         Set {
             number,
@@ -49,7 +49,7 @@ impl Workload for Set {
                     None => Attempt::Broken("an insert without a timeline".to_owned()),
                 }
             }
-            // An error may be older than the commit, or from a server that could not tell.
+            // An error does not prove that the insert was rolled back.
             Err(why) => {
                 self.history.unknown.insert(element);
                 Attempt::Broken(why.why().to_owned())

@@ -1,4 +1,4 @@
-//! The tables: made before the run, read after it.
+//! Creates the workloads' tables before the run, and reads them afterward.
 
 use super::append::elements;
 use super::bank::{ACCOUNTS, TOTAL, balances};
@@ -10,26 +10,20 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// For each statement: these tables may be large.
+/// Generous, because the tables may be large.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What was there in the end.
+/// The contents of the tables after the run.
 #[derive(Debug, Default)]
 pub struct Last {
-    /// Each element of the set and how often it is there.
+    /// Each element of the set, with its number of occurrences.
     pub set: BTreeMap<Element, u64>,
-    /// The lists.
     pub lists: BTreeMap<u32, Vec<u64>>,
-    /// The accounts.
     pub balances: BTreeMap<u32, i64>,
-    /// The registers.
     pub registers: BTreeMap<u32, u64>,
 }
 
-/// Makes the tables, with so many registers and lists. With `local_commits` no commit of a client waits for a standby.
-///
-/// # Errors
-/// The server does not take writes.
+/// Creates the tables, with `keys` registers and lists. With `local_commits`, client commits do not wait for standbys.
 pub async fn prepare(primary: SocketAddr, keys: u64, local_commits: bool) -> Result<()> {
     let commits = match local_commits {
         true => "ALTER ROLE postgres SET synchronous_commit = local;",
@@ -59,7 +53,8 @@ pub async fn prepare(primary: SocketAddr, keys: u64, local_commits: bool) -> Res
 /// Reads all tables.
 ///
 /// # Errors
-/// A table cannot be read, or holds what it cannot hold.
+///
+/// Fails if a table cannot be read or contains a malformed value.
 pub async fn read_last(primary: SocketAddr) -> Result<Last> {
     let mut last = Last {
         set: read_set(primary).await?,
@@ -85,9 +80,6 @@ pub async fn read_last(primary: SocketAddr) -> Result<Last> {
 }
 
 /// Reads each element of the set with its number of occurrences.
-///
-/// # Errors
-/// The table cannot be read.
 pub async fn read_set(server: SocketAddr) -> Result<BTreeMap<Element, u64>> {
     let mut set = BTreeMap::new();
     for row in run(

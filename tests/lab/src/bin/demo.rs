@@ -1,5 +1,5 @@
-//! `make demo`: a cluster of three, its primary's machine loses power under load, and comes back; then a switchover.
-//! Told as a story for a person; the figures go to `target/demo/summary.json`.
+//! `make demo`: starts a three-node cluster, cuts the primary's power under load, restarts that node, and performs a
+//! switchover. Prints each step and writes the results to `target/demo/summary.json`.
 
 #![allow(
     clippy::print_stdout,
@@ -29,7 +29,7 @@ struct Args {
     out: PathBuf,
 }
 
-/// summary.json. Gaps: the longest time in which no client got an acknowledgement.
+/// The contents of `summary.json`. A gap is the longest time in which no client received an acknowledgment.
 #[derive(Serialize)]
 struct Summary {
     failover_gap_ms: u64,
@@ -41,7 +41,7 @@ struct Summary {
 #[tokio::main]
 async fn main() -> ExitCode {
     let args = Args::parse();
-    // Ctrl-C ends the story early, with everything cleaned up on the way out as after a failure.
+    // Ctrl-C drops the demo's future, which cleans up as after a failure.
     let told = tokio::select! {
         told = tell(&args) => told,
         why = lab::interrupted() => Err(why),
@@ -76,7 +76,7 @@ async fn tell(args: &Args) -> Result<()> {
     let mut cluster = Cluster::builder(&lab, "demo").timing("default").build()?;
     say("Starting three agents with empty data directories.");
     cluster.start().await?;
-    // Written again whenever processes change, so that a demo that fails half-way can be stopped too.
+    // Rewritten whenever the processes change, so that a demo that fails midway can be stopped too.
     let stoppable = |cluster: &Cluster, haproxy: Option<&Haproxy>| match args.keep {
         true => write_stop_script(&stop_script, cluster, haproxy),
         false => Ok(()),
@@ -100,7 +100,7 @@ async fn tell(args: &Args) -> Result<()> {
         "Simulating a power failure on {primary}: killing its agent and server."
     ));
     let cut = cluster.node_mut(&primary).power_off()?;
-    // Rows that were under way just then may have been acknowledged by the old primary.
+    // Writes that were in flight at the power cut may have been acknowledged by the old primary.
     let back = writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
     let successor = cluster.wait_for_primary(DEADLINE).await?;
     detail(&format!(
@@ -231,7 +231,7 @@ fn look_around(cluster: &Cluster, haproxy: &Haproxy, stop_script: &Path) {
     ));
 }
 
-/// Ends what an earlier `make demo KEEP=1` left, so that demos do not pile up.
+/// Stops the cluster of an earlier `make demo KEEP=1`, so that clusters do not accumulate.
 fn stop_earlier(script: &Path) -> Result<()> {
     if !script.exists() {
         return Ok(());
@@ -263,7 +263,8 @@ fn write_stop_script(script: &Path, cluster: &Cluster, haproxy: Option<&Haproxy>
         .iter()
         .map(|dir| format!("{dir}/*{}*", lab.run()))
         .collect();
-    // A number may belong to another process by the time this runs: each command line must name our folder.
+    // A PID may have been reused by the time the script runs, so it checks that the command line contains the lab's
+    // directory.
     let text = format!(
         "#!/bin/sh\n\
          # Stops the demo that was left running, and removes it.\n\

@@ -21,7 +21,8 @@ use crate::node_config::{
 const LONG_LEASE: &str = "wan";
 
 impl Cluster {
-    /// Describes a cluster of three nodes in `lab`; `name` is of `a-z`, `0-9` and `-`, at most 20 long.
+    /// Returns a builder for a three-node cluster in `lab`. `name` may have up to 20 characters from `a-z`, `0-9` and
+    /// `-`.
     pub fn builder(lab: &Lab, name: &str) -> ClusterBuilder {
         let parameters = [
             ("shared_buffers", "32MB"),
@@ -46,7 +47,7 @@ impl Cluster {
     }
 }
 
-/// What a cluster is to be; see [`Cluster::builder`].
+/// Configures a test cluster. See [`Cluster::builder`].
 #[derive(Clone, Debug)]
 pub struct ClusterBuilder {
     lab: Lab,
@@ -63,19 +64,19 @@ pub struct ClusterBuilder {
 }
 
 impl ClusterBuilder {
-    /// How many nodes with a server (`n1`, `n2`, ...; 3 by default).
+    /// Sets the number of data nodes, named `n1`, `n2` and so on. The default is 3.
     pub fn data_nodes(mut self, count: usize) -> Self {
         self.data_nodes = count;
         self
     }
 
-    /// How many nodes that only vote (`w1`, ...; none by default).
+    /// Sets the number of witnesses, named `w1` and so on. The default is 0.
     pub fn witnesses(mut self, count: usize) -> Self {
         self.witnesses = count;
         self
     }
 
-    /// Which server programs to run (the newest found by default).
+    /// Sets the PostgreSQL binary directory. The default is the newest installed version.
     pub fn postgres(mut self, bin_dir: impl Into<PathBuf>) -> Self {
         self.bin_dir = Some(bin_dir.into());
         self
@@ -88,19 +89,19 @@ impl ClusterBuilder {
         self
     }
 
-    /// `quorum` (the default), `strict` or `async`.
+    /// Selects `quorum` (the default), `strict` or `async`.
     pub fn sync_mode(mut self, mode: &str) -> Self {
         self.sync_mode = mode.to_owned();
         self
     }
 
-    /// A setting for every server.
+    /// Sets a PostgreSQL parameter on every server.
     pub fn parameter(mut self, name: &str, value: &str) -> Self {
         self.parameters.insert(name.to_owned(), value.to_owned());
         self
     }
 
-    /// A repository in that directory, which must exist, for WAL and backups of every node.
+    /// Configures a repository for WAL and backups in an existing directory.
     pub fn repository(mut self, path: &Path) -> Self {
         let mut entry = toml::Table::new();
         entry.insert("name".to_owned(), "main".into());
@@ -124,7 +125,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// A repository, or another one, in the bucket `pgctl` of whoever speaks S3 there.
+    /// Adds a repository in the bucket `pgctl` at an S3 endpoint.
     pub fn bucket(mut self, name: &str, endpoint: &str) -> Self {
         let mut s3 = toml::Table::new();
         for (key, value) in [
@@ -147,7 +148,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Schema changes are carried out in the name of that role.
+    /// Sets the role that executes schema changes.
     pub fn rollout_role(mut self, role: &str) -> Self {
         self.rollout.insert("role".to_owned(), role.into());
         self
@@ -165,10 +166,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// The cluster, with every node still off.
-    ///
-    /// # Errors
-    /// No server programs, no free ports, or the folders cannot be made.
+    /// Creates the cluster with all nodes powered off.
     pub fn build(self) -> Result<Cluster> {
         let bin_dir = match &self.bin_dir {
             Some(bin_dir) => bin_dir.clone(),
@@ -181,7 +179,7 @@ impl ClusterBuilder {
         let mut members = Vec::new();
         let mut hosts = Vec::new();
         for (name, witness) in names {
-            // Two clusters of one lab may have nodes of one name.
+            // Prefix the cluster name, because two clusters in one lab may use the same node names.
             let host = self.lab.host(&format!("{}-{name}", self.name))?;
             let peer = SocketAddr::new(IpAddr::V4(host.ip()), self.lab.port_for(7432)?);
             members.push(Member { name, peer, witness });
@@ -222,7 +220,8 @@ impl ClusterBuilder {
                     name: member.name.clone(),
                     state_dir: dir.join("state"),
                 },
-                // Some names derived from the cluster's are global on a machine (control groups): hence the run.
+                // Append the run ID, because names derived from the cluster name, such as control groups, are global on
+                // the machine.
                 cluster: ClusterSection {
                     name: format!("{}-{}", self.name, self.lab.run()),
                     members: members.clone(),
@@ -255,10 +254,7 @@ impl ClusterBuilder {
     }
 }
 
-/// The file of a new secret, as `pgctl` writes it.
-///
-/// # Errors
-/// `pgctl` is not built, or the file cannot be written.
+/// Generates a secret with `pgctl secret new`, and returns the path of its file.
 pub fn new_secret(lab: &Lab, name: &str) -> Result<PathBuf> {
     let made = Command::new(binaries::ours("pgctl")?)
         .args(["secret", "new"])
@@ -270,14 +266,14 @@ pub fn new_secret(lab: &Lab, name: &str) -> Result<PathBuf> {
     Ok(file)
 }
 
-/// `[security]` of a node with the secret in `file`.
+/// Returns the `[security]` section for a node whose secret is in `file`.
 pub fn security(file: &Path) -> toml::Table {
     let mut section = toml::Table::new();
     section.insert("secret_file".to_owned(), file.display().to_string().into());
     section
 }
 
-/// `[fencing]` of the nodes of `lab`: where they share this machine's network, none may change its packet rules.
+/// Returns the `[fencing]` section. Nodes that share this machine's network must not change its packet filter.
 fn fencing(lab: &Lab) -> toml::Table {
     let mut section = toml::Table::new();
     if !lab.has_network() {

@@ -1,4 +1,4 @@
-//! What the clients saw.
+//! The history of acknowledged writes, and its analysis for gaps and split brain.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,61 +8,59 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::Mono;
 
-/// A row's identity: the client that wrote it, and that client's count, from 1.
+/// Identifies a row by its client's number and that client's sequence number, which starts at 1.
 pub type RowId = (u32, u64);
 
 /// One acknowledged row.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Ack {
-    /// Which row.
     pub id: RowId,
-    /// Just before it was sent.
+    /// The time just before the insert was sent.
     pub sent: Mono,
-    /// When the acknowledgement had arrived.
+    /// The time at which the acknowledgment arrived.
     pub acked: Mono,
-    /// Who acknowledged: the server's own address, also behind a proxy.
+    /// The acknowledging server's own address, even behind a proxy.
     pub server: SocketAddr,
     /// The timeline that this server was writing.
     pub timeline: u32,
 }
 
-/// A time in which nobody got an acknowledgement.
+/// A period without any acknowledgment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Gap {
-    /// The last acknowledgement before it.
+    /// The last acknowledgment before the gap.
     pub from: Mono,
-    /// The first acknowledgement after it, or the end of the run.
+    /// The first acknowledgment after the gap, or the end of the run.
     pub to: Mono,
 }
 
 impl Gap {
-    /// How long it was.
     pub fn length(&self) -> Duration {
         self.to.since(self.from)
     }
 }
 
-/// All that the clients of one run saw.
+/// Everything that the clients of one run observed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct History {
-    /// When the run began and ended.
+    /// The start and end of the run.
     pub run: Gap,
-    /// Acknowledged rows in the order in which they were acknowledged.
+    /// The acknowledged rows, in order of acknowledgment.
     pub acks: Vec<Ack>,
-    /// Rows that were sent and then neither acknowledged nor refused for certain: they may or may not be there.
+    /// Rows that were sent but not acknowledged. They may or may not have been committed.
     pub unknown: Vec<RowId>,
-    /// Why calls failed, with how often and when last: for messages.
+    /// The count and latest time of each error, for failure messages.
     pub failures: BTreeMap<String, (u64, Mono)>,
 }
 
 impl History {
-    /// The longest time without an acknowledgement that ended after `after` (it may have begun before it). If
-    /// nothing was acknowledged after `after`, it lasts until the end of the run.
+    /// Returns the longest gap that ends after `after`, even if it began earlier. If nothing was acknowledged after
+    /// `after`, the gap lasts until the end of the run.
     pub fn longest_gap(&self, after: Mono) -> Gap {
         self.longest_gap_between(after, self.run.to)
     }
 
-    /// As [`History::longest_gap`], of the gaps that began before `before`.
+    /// Like [`History::longest_gap`], limited to gaps that began before `before`.
     pub fn longest_gap_between(&self, after: Mono, before: Mono) -> Gap {
         let mut longest = Gap {
             from: after,
@@ -79,27 +77,28 @@ impl History {
         longest
     }
 
-    /// Acknowledged rows.
+    /// Returns the number of acknowledged rows.
     pub fn acked(&self) -> u64 {
         self.acks.len() as u64
     }
 
-    /// The first acknowledgement of a row that was sent after `after`; of any server, or of one.
+    /// Returns the first acknowledgment of a row sent after `after`, optionally from one server only.
     pub fn first_ack_after(&self, after: Mono, server: Option<SocketAddr>) -> Option<&Ack> {
         self.acks
             .iter()
             .find(|ack| ack.sent >= after && server.is_none_or(|server| server == ack.server))
     }
 
-    /// The last acknowledgement by one server.
+    /// Returns the last acknowledgment from `server`.
     pub fn last_ack_of(&self, server: SocketAddr) -> Option<&Ack> {
         self.acks.iter().rev().find(|ack| ack.server == server)
     }
 
-    /// Proof that two servers were writable at once, if the clients saw any: a row that was *sent* after a row on a
-    /// later timeline had been *acknowledged*, and was acknowledged itself; or one timeline with two servers.
+    /// Returns two acknowledgments that prove split brain, if there are any. That is the case if two servers wrote the
+    /// same timeline, or if an earlier timeline acknowledged a row that was *sent* after a later timeline had
+    /// *acknowledged* one.
     ///
-    /// Each promotion begins a timeline with a higher number, so in a healthy history timelines never go back.
+    /// Each promotion starts a higher timeline, so timelines never decrease in a valid history.
     pub fn two_writers(&self) -> Option<(&Ack, &Ack)> {
         self.find_two_writers()
             .inspect(|acks| crate::forbid_retry(format!("two writers: {acks:?}")))
@@ -127,7 +126,7 @@ impl History {
 mod tests {
     use super::*;
 
-    /// An acknowledgement of a row sent one millisecond before.
+    /// Returns the acknowledgment of a row that was sent one millisecond earlier.
     fn ack(at_ms: u64, timeline: u32, port: u16) -> Ack {
         let at = Mono::at_ms;
         Ack {

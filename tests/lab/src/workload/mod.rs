@@ -1,4 +1,4 @@
-//! Clients that write, what they saw, and the comparison with what is there in the end.
+//! A write workload: the clients, their history, and its comparison with the final data.
 
 mod history;
 mod verify;
@@ -8,5 +8,6 @@ pub use history::{Ack, Gap, History};
 pub use verify::{Verdict, verify};
 pub use writer::{Target, Writer, WriterOptions};
 
-/// The table that writers fill: one row for each transaction. No unique key, so that a row applied twice shows.
+/// The table that the writers fill, with one row per transaction. It has no unique key, so that duplicates can be
+/// detected.
 pub(crate) const TABLE: &str = "public.lab_writes";

@@ -1,4 +1,4 @@
-//! The comparison of what clients saw with what is there.
+//! Compares the clients' history with the rows in the table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -10,34 +10,31 @@ use super::TABLE;
 use super::history::{History, RowId};
 use crate::sql;
 
-/// What became of the rows.
+/// The result of the comparison.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Verdict {
-    /// Rows in the table.
+    /// The number of rows in the table.
     pub present: u64,
-    /// Acknowledged and not there: must be empty, whatever happened (in the modes that promise it).
+    /// Acknowledged rows that are missing. Must be empty in the synchronous modes.
     pub lost: Vec<RowId>,
-    /// There more than once: must be empty.
+    /// Rows that occur more than once. Must be empty.
     pub duplicates: Vec<RowId>,
-    /// Unknown to the client, and there: allowed.
+    /// The number of rows with an unknown outcome that were committed.
     pub unknown_present: u64,
-    /// Unknown to the client, and not there: allowed.
+    /// The number of rows with an unknown outcome that were not committed.
     pub unknown_absent: u64,
-    /// There, and never sent by any client of this history: must be empty.
+    /// Rows that no client of this history sent. Must be empty.
     pub never_sent: Vec<RowId>,
 }
 
 impl Verdict {
-    /// Whether nothing was lost, doubled or made up.
+    /// Returns whether no row was lost, duplicated or fabricated.
     pub fn is_clean(&self) -> bool {
         self.lost.is_empty() && self.duplicates.is_empty() && self.never_sent.is_empty()
     }
 }
 
-/// Reads the table from `primary` and compares.
-///
-/// # Errors
-/// The table cannot be read.
+/// Reads the table from `primary` and compares it with `history`.
 pub async fn verify(primary: SocketAddr, history: &History) -> Result<Verdict> {
     let rows = sql::query(
         primary,

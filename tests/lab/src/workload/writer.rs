@@ -1,4 +1,4 @@
-//! Clients that insert rows and remember what became of each.
+//! Clients that insert rows continuously and record the outcome of each insert.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,30 +18,30 @@ use crate::condition::wait_until;
 use crate::libpq::Connection;
 use crate::sql;
 
-/// Whom the clients connect to.
+/// The servers that the clients connect to.
 #[derive(Clone, Debug)]
 pub enum Target {
     /// The servers of a cluster, passed to libpq as a host list with `target_session_attrs=read-write`.
     Hosts(Vec<SocketAddr>),
-    /// One address, taken as it is: a proxy, or one server that is watched.
+    /// A single address: a proxy, or one server under observation.
     One(SocketAddr),
     /// The servers of both clusters of a major upgrade, each tried with a separate libpq call. A host list does not
     /// work there yet: the inactive cluster rejects clients in `pg_hba.conf`, and libpq then tries no further host.
     AcrossUpgrade(Vec<SocketAddr>),
 }
 
-/// How the clients behave.
+/// The clients' settings.
 #[derive(Clone, Debug)]
 pub struct WriterOptions {
-    /// How many clients write at once.
+    /// The number of concurrent clients.
     pub clients: u32,
     /// The pause of each client after an acknowledged row.
     pub pace: Duration,
     /// libpq's `connect_timeout`, which applies to each address. The default is that of `pgctl dsn`.
     pub connect: Duration,
-    /// How long an insert may take before the client gives the connection up and counts the row as unknown.
+    /// How long an insert may take before the client disconnects and records the outcome as unknown.
     pub statement: Duration,
-    /// The number of the first client: rows of writers with disjoint numbers can be told apart in one table.
+    /// The first client's number. Writers with disjoint numbers can share one table.
     pub first_client: u32,
     /// Whether a client stays connected to a read-only server until it is promoted.
     pub awaits_promotion: bool,
@@ -60,9 +60,10 @@ impl Default for WriterOptions {
     }
 }
 
-/// The shortest and the longest pause between two rounds of attempts to find a writable server. In between it is one part in
-/// fifty of the time without one: a gap is measured to that, and the looking does not take the processor from those who
-/// are to end the gap (each attempt costs a server a new process).
+/// The shortest and the longest pause between attempts to find a writable server.
+///
+/// Within this range, the pause is 2% of the downtime so far. That bounds the measurement error, and keeps connection
+/// attempts, each of which forks a backend, from taking CPU time away from the failover.
 const RETRY: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
 
 /// Running clients.
@@ -74,7 +75,7 @@ pub struct Writer {
     clients: Vec<JoinHandle<()>>,
 }
 
-/// What the clients have seen so far.
+/// The clients' observations so far.
 #[derive(Debug, Default)]
 struct Log {
     acked: AtomicU64,
@@ -104,16 +105,13 @@ impl Log {
 }
 
 impl Writer {
-    /// Makes the table on a primary, if it is not there.
-    ///
-    /// # Errors
-    /// The server is not writable.
+    /// Creates the table on the primary if it does not exist.
     pub async fn prepare(primary: SocketAddr) -> Result<()> {
         let create = format!("CREATE TABLE IF NOT EXISTS {TABLE} (client int NOT NULL, seq bigint NOT NULL)");
         sql::query(primary, &create).await.map(drop)
     }
 
-    /// Starts the clients. They go on, through whatever happens, until [`Writer::stop`].
+    /// Starts the clients. They reconnect after any failure until [`Writer::stop`] is called.
     pub fn start(target: Target, options: WriterOptions) -> Writer {
         let (stop, stopped) = watch::channel(false);
         let log = Arc::new(Log::default());
@@ -135,12 +133,12 @@ impl Writer {
         }
     }
 
-    /// Rows acknowledged so far.
+    /// Returns the number of rows acknowledged so far.
     pub fn acked(&self) -> u64 {
         self.log.acked.load(Ordering::Relaxed)
     }
 
-    /// The last acknowledgement so far.
+    /// Returns the latest acknowledgment.
     pub fn last_ack(&self) -> Option<Ack> {
         self.log.entries().acks.last().cloned()
     }
@@ -148,7 +146,8 @@ impl Writer {
     /// Waits until `rows` more rows have been acknowledged.
     ///
     /// # Errors
-    /// They have not after `deadline`; the error tells the clients' newest failure.
+    ///
+    /// Fails after `deadline`, with the clients' latest error.
     pub async fn wait_for_acks(&self, rows: u64, deadline: Duration) -> Result<()> {
         let goal = self.acked() + rows;
         let what = format!("{rows} more rows are acknowledged");
@@ -163,10 +162,11 @@ impl Writer {
         .await
     }
 
-    /// Waits until a row is acknowledged that was sent after `after`, and returns the first such acknowledgement.
+    /// Waits for the first acknowledgment of a row sent after `after`, and returns it.
     ///
     /// # Errors
-    /// None is after `deadline`; the error tells the clients' newest failure.
+    ///
+    /// Fails after `deadline`, with the clients' latest error.
     pub async fn wait_for_ack_after(&self, after: Mono, deadline: Duration) -> Result<Ack> {
         wait_until("a row is acknowledged again", deadline, || async {
             let entries = self.log.entries();
@@ -186,9 +186,9 @@ impl Writer {
         })
     }
 
-    /// Ends the clients, letting statements under way come to their end, and tells what they saw.
+    /// Stops the clients, waits for the inserts in flight, and returns the history.
     pub async fn stop(mut self) -> History {
-        // Nobody listens only if every client has panicked already: the join below tells.
+        // Sending fails only if every client has panicked, which the join below reports.
         let _ = self.stop.send(true);
         for client in std::mem::take(&mut self.clients) {
             if let Err(e) = client.await
@@ -212,14 +212,13 @@ impl Writer {
     }
 }
 
-/// Clients that nobody will ask for their history must not go on writing.
+/// Aborts the clients, so that they do not keep writing.
 impl Drop for Writer {
     fn drop(&mut self) {
         self.clients.iter().for_each(JoinHandle::abort);
     }
 }
 
-/// One client.
 struct LoneClient {
     number: u32,
     target: Target,
@@ -262,8 +261,7 @@ impl LoneClient {
         }
     }
 
-    /// Inserts one row. Whatever goes wrong, the row counts as unknown: an error that arrives may be older than the
-    /// commit, or the commit may have happened on a server that could not tell.
+    /// Inserts one row. After any error the outcome is unknown, because the row may have been committed anyway.
     async fn insert(&self, session: &Session, seq: u64) -> Result<()> {
         let insert = format!("INSERT INTO {TABLE} VALUES ({}, {seq})", self.number);
         let sent = Mono::now();
@@ -272,7 +270,7 @@ impl LoneClient {
             .map_err(|_| anyhow!("no acknowledgement in time"))??;
         let acked = Mono::now();
         if session.client.warned() {
-            // A wait for standbys that was cancelled ends in success, with nothing but a warning.
+            // A canceled wait for standbys succeeds with only a warning.
             bail!("acknowledged, but with a warning");
         }
         let ack = Ack {
@@ -306,7 +304,7 @@ impl LoneClient {
     }
 }
 
-/// The server's own address and the timeline it writes; an error if it is not writable.
+/// Returns the server's own address and its timeline. Fails if the server is not writable.
 async fn about(client: &Connection) -> Result<(SocketAddr, u32)> {
     let question = "SELECT host(inet_server_addr()), inet_server_port(), current_setting('transaction_read_only'), \
                     CASE WHEN pg_is_in_recovery() THEN NULL ELSE pg_walfile_name(pg_current_wal_lsn()) END";

@@ -1,4 +1,4 @@
-//! Every call of an agent's port, by somebody of every role.
+//! Checks the authorization of every gRPC method for every role.
 
 use anyhow::{Context, Result, ensure};
 use http_body_util::Full;
@@ -11,7 +11,8 @@ use std::sync::Arc;
 use tokio::net::TcpStream;
 use trust::{Credentials, Trust, Who};
 
-/// What each role may do, and those after it as well. All else is for agents alone.
+/// The methods that each role may call. A role also has the rights of the roles before it. All other methods are
+/// reserved for agents.
 const VIEWER: &[&str] = &[
     "Control/GetCluster",
     "Control/Explain",
@@ -76,7 +77,7 @@ const ADMIN: &[&str] = &[
     "Upgrade/Direct",
 ];
 
-/// The paths of all calls that agents take, as their definitions list them.
+/// Returns the paths of all gRPC methods in the `.proto` files.
 fn calls() -> Result<Vec<String>> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proto/proto");
     let mut calls = Vec::new();
@@ -110,7 +111,7 @@ async fn connect(agent: SocketAddr, access: &Path) -> Result<Client> {
     Ok(client)
 }
 
-/// Whether a call with an empty message is refused to whoever asks.
+/// Returns whether a call with an empty message is rejected with `PERMISSION_DENIED`.
 async fn is_denied(client: &mut Client, agent: SocketAddr, path: &str) -> Result<bool> {
     const PERMISSION_DENIED: &str = "7";
     let request = hyper::Request::post(format!("http://{agent}{path}"))
@@ -122,7 +123,8 @@ async fn is_denied(client: &mut Client, agent: SocketAddr, path: &str) -> Result
     Ok(status.is_some_and(|status| status == PERMISSION_DENIED))
 }
 
-/// Asks an agent for everything with the access files of a viewer, an operator and an admin. What they may change is not asked for.
+/// Calls every method with the credentials of a viewer, an operator and an admin. Skips the permitted calls that could
+/// change the cluster.
 pub async fn nobody_gets_more_than_their_role(agent: SocketAddr, accesses: [&Path; 3]) -> Result<()> {
     let calls = calls()?;
     ensure!(

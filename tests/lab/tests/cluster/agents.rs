@@ -1,4 +1,4 @@
-//! The agent dies, and its server does not.
+//! Tests in which an agent dies or freezes while its server keeps running.
 
 use crate::scene::{RECOVERY, Scene};
 use anyhow::{Context, Result, ensure};
@@ -46,7 +46,8 @@ async fn the_server_of_a_dead_agent_acknowledges_nothing_once_another_is_primary
         Ok(())
     })
     .await?;
-    // Its clients hang: the standbys have pledged to take nothing from it. Those who look elsewhere can write.
+    // The old server's clients hang, because the standbys have pledged not to accept its WAL. Clients that switch
+    // servers can write.
     let address = scene.cluster.node(&first).pg_address()?;
     let new = scene.cluster.wait_for_primary(RECOVERY).await?;
     scene.writer.wait_for_ack_after(killed, RECOVERY).await?;
@@ -86,7 +87,7 @@ async fn a_frozen_agents_server_acknowledges_nothing_once_another_is_primary() -
     })
     .await?;
     scene.cluster.node(&first).signal_agent(Signal::SIGCONT)?;
-    // `end` finds any row that the frozen agent's server acknowledged beside the new primary's.
+    // `end` detects any row that the frozen agent's server acknowledged concurrently with the new primary.
     scene.end().await?;
     Ok(())
 }

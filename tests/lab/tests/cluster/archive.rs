@@ -1,4 +1,4 @@
-//! WAL and backups: what was lost comes back, and a failover leaves no hole.
+//! Tests WAL archiving, backups and restores, including that a failover leaves no gap in the archive.
 
 use crate::scene::{RECOVERY, Scene, check, with_goods, written};
 use anyhow::{Context, Result, ensure};
@@ -10,14 +10,14 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// An empty place for a repository.
+/// Creates an empty directory for a repository.
 pub fn place(lab: &Lab) -> Result<PathBuf> {
     let path = lab.dir().join("repository");
     fs::create_dir(&path)?;
     Ok(path)
 }
 
-/// The directories of the incarnations in a repository.
+/// Returns the directories of the incarnations in a repository.
 pub fn incarnations(repository: &Path) -> Result<Vec<PathBuf>> {
     let clusters = fs::read_dir(repository)?.flatten();
     let below = clusters
@@ -30,7 +30,7 @@ pub fn incarnations(repository: &Path) -> Result<Vec<PathBuf>> {
         .collect())
 }
 
-/// Where a copy is restored to: a machine that has nothing but the programs, and that knows of no agent.
+/// A host to restore to. It has the binaries, but no agent.
 pub(crate) struct Rescue {
     lab: Lab,
     host: Host,
@@ -67,7 +67,7 @@ impl Rescue {
             .output(&OsUser::current()?, &binaries::ours("pgctl")?, args)
     }
 
-    /// `pgctl restore`, with these options for the target.
+    /// Runs `pgctl restore` with the given recovery target options.
     pub(crate) fn restore(&self, target: &[&str]) -> Result<String> {
         let (config, into) = (self.config.display().to_string(), self.into.display().to_string());
         let (port, sockets) = (
@@ -88,8 +88,8 @@ impl Rescue {
         self.pgctl(&[&fixed, target].concat())
     }
 
-    /// Begins a restore and kills it after a while; whether it leaves what a server would start from without recovering. What it
-    /// leaves is removed.
+    /// Starts a restore, kills it after `pause`, and removes its files. Returns whether a server could have started
+    /// from those files without recovery.
     pub(crate) fn restore_killed_after(&self, pause: Duration) -> Result<bool> {
         let (config, into) = (self.config.display().to_string(), self.into.display().to_string());
         let words = ["restore", "--config", &config, "--into", &into];
@@ -101,7 +101,7 @@ impl Rescue {
         if !over {
             run.signal(Signal::SIGKILL)?;
         }
-        // The control file comes last: without it nothing starts, and with it the server has to know that it recovers.
+        // The control file is written last. A server cannot start without it, and with it `recovery.signal` must exist.
         let has = |file: &str| self.into.join(file).exists();
         let promotes_early = has("global/pg_control") && !has("recovery.signal");
         fs::remove_dir_all(&self.into).or_else(|error| match error.kind() {
@@ -113,7 +113,7 @@ impl Rescue {
 
     pub(crate) fn start_only(&self) -> Result<()> {
         let into = self.into.display().to_string();
-        // The lab's hosts have addresses of their own.
+        // Each lab host has its own address.
         let listen = format!("-c listen_addresses={}", self.address.ip());
         let log = self.host.dir().join("home/log").display().to_string();
         let started = self.run(
@@ -133,7 +133,7 @@ impl Rescue {
         Ok(())
     }
 
-    /// The end of what the restored server has logged.
+    /// Returns the tail of the restored server's log.
     pub(crate) fn said(&self) -> String {
         let mut all = fs::read_to_string(self.host.dir().join("home/log")).unwrap_or_default();
         for entry in fs::read_dir(self.into.join("log"))
@@ -147,7 +147,7 @@ impl Rescue {
         lines[lines.len().saturating_sub(30)..].join("\n")
     }
 
-    /// Restores all that was archived, and compares the writers' rows with those of the server at `source`.
+    /// Restores to the end of the archive, and compares the writers' rows with those of the server at `source`.
     pub(crate) async fn restores_all_of(&self, source: SocketAddr) -> Result<()> {
         let content = "SELECT count(*) || ' ' || md5(string_agg(w::text, ',' ORDER BY w::text)) FROM public.lab_writes w";
         let ours = sql::value(source, content).await?;
@@ -175,7 +175,7 @@ impl Rescue {
     }
 }
 
-/// Where the newest segment lies.
+/// Returns the path of the newest segment in the repository.
 pub fn newest_segment(repository: &Path) -> Result<PathBuf> {
     let mut folders = vec![repository.to_owned()];
     let mut segments = Vec::new();
@@ -198,7 +198,7 @@ pub fn newest_segment(repository: &Path) -> Result<PathBuf> {
     Ok(segments.pop().context("there is a segment")?.1)
 }
 
-/// What `pgctl wal holes` says of the repository, holes or none.
+/// Returns the JSON output of `pgctl wal holes`, whether or not there are gaps.
 async fn holes(cluster: &Cluster) -> Result<Value> {
     let config = cluster.config_of("n1");
     let done = cluster
@@ -208,7 +208,7 @@ async fn holes(cluster: &Cluster) -> Result<Value> {
         .with_context(|| format!("pgctl wal holes: {}", String::from_utf8_lossy(&done.stderr)))
 }
 
-/// Closes the primary's segment, and waits until everything up to here is archived, without a hole.
+/// Switches the primary's WAL segment, and waits until the archive contains it and has no gaps.
 pub async fn archived_up_to_now(cluster: &Cluster, primary: &str) -> Result<()> {
     let address = cluster.node(primary).pg_address()?;
     let segment = sql::value(address, "SELECT pg_walfile_name(pg_switch_wal())").await?;
@@ -247,14 +247,14 @@ async fn a_dropped_table_comes_back_from_the_repository_alone() -> Result<()> {
     sql::query(address, "DROP TABLE goods").await?;
     sql::query(address, "CREATE TABLE later AS SELECT 1 AS one").await?;
     archived_up_to_now(&cluster, &primary).await?;
-    // Every agent and every server is gone.
+    // Power off every agent and server.
     let names: Vec<String> = cluster.names();
     for name in names {
         cluster.node_mut(&name).power_off()?;
     }
     let rescue = Rescue::new(&lab, &cluster, "bare").await?;
-    // At a time the server may stop within the transaction that drops the table, whose lock is taken already: promoted, it
-    // lets go of that.
+    // With a time target, recovery may stop inside the transaction that drops the table, after it took its lock.
+    // Promotion releases that lock.
     let targets: [&[&str]; 4] = [
         &["--to-time", &before],
         &["--to-lsn", &lsn, "--action", "pause"],
@@ -282,7 +282,7 @@ async fn a_dropped_table_comes_back_from_the_repository_alone() -> Result<()> {
         ensure!(mode == "off", "a restored server archives: {mode}");
         rescue.stop()?;
     }
-    // A segment that must be there is damaged: the server stops, instead of taking it for the end of all WAL.
+    // If a required segment is damaged, the server must stop instead of treating it as the end of the WAL.
     let path = newest_segment(&repository)?;
     let whole = fs::read(&path)?;
     let mut damaged = whole.clone();
@@ -290,7 +290,7 @@ async fn a_dropped_table_comes_back_from_the_repository_alone() -> Result<()> {
     damaged[middle] ^= 1;
     fs::write(&path, damaged)?;
     rescue.restore(&[])?;
-    // It may have stopped by the time somebody asks.
+    // The server may already have stopped when `pg_ctl` checks.
     let _ = rescue.start_only();
     wait_until("the server has stopped", DEADLINE, || async {
         let said = rescue.said();
@@ -332,7 +332,7 @@ async fn what_a_lost_primary_had_not_archived_is_archived_by_a_standby() -> Resu
     let mut scene = Scene::of(cluster).await?;
     let first = scene.first.clone();
     scene.cluster.pgctl_ok(&["backup", "create"]).await?;
-    // From here on nothing that the primary writes is archived by it.
+    // Removing the socket stops the primary from archiving.
     let postgres = scene
         .cluster
         .node(&first)

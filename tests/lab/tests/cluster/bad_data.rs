@@ -1,5 +1,5 @@
-//! Data directories that must not be touched, and ports that are taken: each is named, with what to do about it, and
-//! when that is done the node goes on.
+//! Tests startup with an unusable data directory or an occupied port. The agent must report the cause and the fix,
+//! change nothing, and recover once the problem is fixed.
 
 use crate::orders::wait_explained;
 use crate::scene::RECOVERY;
@@ -10,7 +10,7 @@ use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 
-/// Waits until the agent has given up, with each of `words` in its log.
+/// Starts the agent, and checks that it exits with an error and logs each of `words`.
 async fn gives_up(cluster: &mut Cluster, words: &[&str]) -> Result<()> {
     cluster.node_mut("n1").start().await?;
     let status = cluster
@@ -20,7 +20,7 @@ async fn gives_up(cluster: &mut Cluster, words: &[&str]) -> Result<()> {
         .wait()
         .await?;
     let said = cluster.node("n1").log_tail(10);
-    ensure!(!status.success(), "it ended as if all were well: {said}");
+    ensure!(!status.success(), "the agent exited successfully: {said}");
     ensure!(!said.contains("panicked"), "{said}");
     ensure!(
         words.iter().all(|word| said.contains(word)),
@@ -78,7 +78,7 @@ async fn a_data_directory_that_is_not_fit_is_left_alone_until_it_is() -> Result<
         .build()?;
     let data = cluster.node("n1").data_dir()?.to_owned();
     let owner = lab.servers_run_as().clone();
-    // Somebody's files.
+    // The directory contains unrelated files.
     fs::create_dir(&data)?;
     fs::write(data.join("thesis.tex"), "years of work")?;
     chown(&data, Some(owner.uid.as_raw()), Some(owner.gid.as_raw()))?;
@@ -94,11 +94,11 @@ async fn a_data_directory_that_is_not_fit_is_left_alone_until_it_is() -> Result<
     .await?;
     ensure!(
         fs::read_to_string(data.join("thesis.tex"))? == "years of work",
-        "somebody's file was touched"
+        "an unrelated file was modified"
     );
     ensure!(
         fs::read_dir(&data)?.count() == 1,
-        "something was added to somebody's files"
+        "a file was added to the unrelated directory"
     );
     fs::remove_file(data.join("thesis.tex"))?;
     cluster.wait_for_primary(RECOVERY).await?;
@@ -135,7 +135,7 @@ async fn data_of_another_server_version_are_left_alone() -> Result<()> {
     cluster.node_mut("n1").power_off()?;
     let version = cluster.node("n1").data_dir()?.join("PG_VERSION");
     let right = fs::read_to_string(&version)?;
-    // A directory that says so is all that the agent looks at; the real thing follows where two versions are there.
+    // The agent checks only `PG_VERSION`. A real version mismatch is tested below if two versions are installed.
     fs::write(&version, "13\n")?;
     gives_up(&mut cluster, &["PostgreSQL 13", "bin_dir"]).await?;
     fs::write(&version, &right)?;

@@ -1,4 +1,4 @@
-//! Bad input: each gets a clear refusal, and nothing is touched.
+//! Tests that invalid input is rejected with a clear error and changes nothing.
 
 use crate::scene::RECOVERY;
 use anyhow::{Context, Result, ensure};
@@ -19,7 +19,7 @@ async fn garbage_on_every_port_changes_nothing() -> Result<()> {
         for address in [node.peer_address(), node.http_address()] {
             for chunk in [&noise[..1], &noise[..100], &noise[..]] {
                 if let Ok(mut stream) = TcpStream::connect(address) {
-                    // The other side may hang up in the middle of it, and should.
+                    // The agent may, and should, close the connection midway.
                     let _ = stream.write_all(chunk);
                 }
             }
@@ -116,7 +116,7 @@ async fn a_damaged_raft_log_is_refused_with_the_way_back() -> Result<()> {
         Ok(())
     })
     .await?;
-    // The way back that it named works.
+    // Following the hint recovers the node.
     cluster.node_mut(&victim).power_off()?;
     std::fs::rename(&state, state.with_extension("damaged"))?;
     cluster.node_mut(&victim).start().await?;

@@ -1,4 +1,5 @@
-//! Backups and restores transfer only the blocks that the other side lacks, also on the oldest installed PostgreSQL.
+//! Tests that backups and restores transfer only the blocks that the destination lacks, even on the oldest installed
+//! PostgreSQL.
 
 use crate::archive::{Rescue, archived_up_to_now, incarnations, place};
 use crate::increments::verified_but_for_settings;
@@ -10,7 +11,7 @@ use std::fs;
 use std::path::Path;
 
 const TABLE: &str = "CREATE TABLE goods (id int, note text) WITH (fillfactor = 90, autovacuum_enabled = off)";
-/// About 11 MB that compress little.
+/// Inserts about 11 MB of poorly compressible data.
 const LOAD: &str = "INSERT INTO goods SELECT g, (SELECT string_agg(md5(random() || '/' || g || h), '') FROM generate_series(1, 30) h)
     FROM generate_series(1, 9500) g";
 const CONTENT: &str = "SELECT count(*) || ' ' || sum(hashtext(id || note)) FROM goods";
@@ -26,7 +27,7 @@ fn number(value: &Value, name: &str) -> Result<u64> {
         .with_context(|| format!("no {name} in {value}"))
 }
 
-/// The backups in `repository` that have at least `count` block indexes.
+/// Returns the backups in `repository` that have at least `count` block indexes.
 fn with_indexes(repository: &Path, count: usize) -> Result<Vec<String>> {
     let line = incarnations(repository)?.pop().context("an incarnation")?;
     let backups = fs::read_dir(line.join("backups"))?.flatten();
@@ -56,7 +57,7 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
     sql::query(address, CONTENT).await?;
     sql::query(address, "CHECKPOINT").await?;
 
-    // The machine loses power during a backup. The next backup continues that one.
+    // The machine loses power during a backup. The next backup resumes that one.
     let slow = ["backup", "create", "--node", &first, "--max-rate-mb", "10"];
     let begun = wait_until("two parts are stored", RECOVERY, || async {
         with_indexes(&repository, 2)?.pop().context("none yet")
@@ -129,7 +130,7 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
     ensure!(sql::value(rescue.address, "SELECT count(*) FROM later").await? == "3");
     rescue.stop()?;
 
-    // The new copy of a standby takes its blocks from the old one.
+    // A reinitialized standby reuses the blocks of its old data directory.
     if primary == first {
         cluster.pgctl_ok(&["switchover", "--yes"]).await?;
         cluster.wait_all_in_sync(RECOVERY).await?;

@@ -1,6 +1,8 @@
-//! The archive while anything is killed at any moment: no hole, nothing half, and what comes back is what was there.
+//! Kills processes at random moments during archiving, backup and restore. The archive must have no gaps or partial
+//! objects, and restores must return the original data.
 //!
-//! Each test does a few rounds; PGCTL_TEST_ROUNDS and PGCTL_TEST_FAILOVERS ask for more, PGCTL_TEST_SEED for others.
+//! Each test runs a few rounds. `PGCTL_TEST_ROUNDS` and `PGCTL_TEST_FAILOVERS` raise the number, and `PGCTL_TEST_SEED`
+//! changes the seed.
 
 use crate::archive::{Rescue, place};
 use crate::scene::{RECOVERY, Scene};
@@ -12,7 +14,7 @@ use serde_json::Value;
 use std::process::Output;
 use std::time::Duration;
 
-/// What is written under load, as it was at one moment: a table of its own, that is restored with the rest.
+/// Copies the writers' rows into a table that serves as a snapshot and is restored with everything else.
 const KEEP: &str = "BEGIN; DROP TABLE IF EXISTS kept; CREATE TABLE kept AS SELECT w::text AS line FROM public.lab_writes w; COMMIT";
 const KEPT: &str =
     "SELECT count(*) || ' ' || coalesce(md5(string_agg(line, ',' ORDER BY line)), '') FROM kept";
@@ -24,7 +26,7 @@ fn number(variable: &str, usual: u64) -> u64 {
     given.and_then(|text| text.parse().ok()).unwrap_or(usual)
 }
 
-/// Numbers that a seed makes.
+/// A seeded SplitMix64 generator.
 struct Dice(u64);
 
 impl Dice {
@@ -51,7 +53,7 @@ fn config_of(cluster: &Cluster) -> String {
         .to_string()
 }
 
-/// Nothing in any repository is damaged or half, and nothing is missing.
+/// Checks that no repository has a damaged, partial or missing object.
 async fn is_whole(cluster: &Cluster) -> Result<()> {
     let config = config_of(cluster);
     cluster
@@ -60,7 +62,7 @@ async fn is_whole(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Restores the newest backup and all WAL, and compares what comes out with `kept`.
+/// Restores the newest backup with all WAL, and compares the result with `kept`.
 async fn comes_back(rescue: &Rescue, repository: &str, kept: &str) -> Result<()> {
     rescue.restore(&["--repository", repository])?;
     rescue.start().await?;
@@ -76,7 +78,8 @@ async fn comes_back(rescue: &Rescue, repository: &str, kept: &str) -> Result<()>
     rescue.stop()
 }
 
-/// Notes what is there, and waits until these repositories have it, without a hole.
+/// Takes a snapshot of the rows, and waits until these repositories have its WAL without gaps. Returns the snapshot's
+/// digest.
 async fn keep(cluster: &Cluster, repositories: &[&str]) -> Result<String> {
     let primary = cluster.wait_all_in_sync(RECOVERY).await?;
     let address = cluster.node(&primary).pg_address()?;
@@ -96,7 +99,7 @@ async fn keep(cluster: &Cluster, repositories: &[&str]) -> Result<String> {
             &config,
         ];
         wait_until(&format!("{segment} is in {repository}"), RECOVERY, || async {
-            // It fails where anything is missing.
+            // The command fails if there is a gap.
             let found: Value = serde_json::from_str(&cluster.pgctl_ok(&words).await?)?;
             let last = found["timelines"]
                 .as_array()
@@ -109,7 +112,7 @@ async fn keep(cluster: &Cluster, repositories: &[&str]) -> Result<String> {
     Ok(kept)
 }
 
-/// What is under way when something is killed.
+/// The operation that is in progress during the kill.
 #[derive(Debug, Clone, Copy)]
 enum Job {
     Push,
@@ -118,7 +121,7 @@ enum Job {
     Restore,
 }
 
-/// What is killed.
+/// The component that is killed.
 #[derive(Debug, Clone, Copy)]
 enum Victim {
     Helper,
@@ -126,7 +129,7 @@ enum Victim {
     Server,
     Machine,
     Store,
-    /// The command itself.
+    /// The `pgctl` command.
     Command,
 }
 
@@ -146,7 +149,7 @@ impl Round<'_> {
             .data_nodes()
             .map(|node| node.name().to_owned())
             .collect();
-        // The primary as often as all the others together.
+        // Target the primary at least half of the time.
         let whom = match self.dice.throw(2) {
             0 => primary.clone(),
             _ => names[usize::try_from(self.dice.throw(names.len() as u64))?].clone(),
@@ -182,7 +185,7 @@ impl Round<'_> {
             }
             // Dropping the command kills it.
             if early.is_err() && !matches!(victim, Victim::Command | Victim::Machine) {
-                // It may fail, or wait for what was killed; what it leaves behind is looked at below.
+                // The command may fail or hang. Its effects are checked below.
                 let _ = tokio::time::timeout(Duration::from_secs(5), &mut working).await;
             }
         }
@@ -211,10 +214,10 @@ impl Round<'_> {
     }
 }
 
-/// Has a few segments closed and archived.
+/// Switches WAL a few times, so that segments get archived.
 async fn push(cluster: &Cluster, primary: &str) -> Result<Option<Output>> {
     for _ in 0..6 {
-        // The primary may be the one that is killed.
+        // Errors are ignored, because the primary may be the victim.
         let address = cluster.node(primary).pg_address()?;
         let _ = sql::query(address, "SELECT pg_switch_wal()").await;
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -227,7 +230,7 @@ async fn kill_in(cluster: &Cluster, whom: &str, victim: Victim) -> Result<()> {
     match victim {
         Victim::Agent => node.signal_agent(Signal::SIGKILL).map(drop),
         Victim::Server => {
-            // It may be on its way down or up.
+            // The server may be stopping or starting.
             let _ = node.signal_postmaster(Signal::SIGKILL);
             Ok(())
         }
@@ -240,7 +243,7 @@ async fn kill_in(cluster: &Cluster, whom: &str, victim: Victim) -> Result<()> {
                     .into_iter()
                     .find(|it| it.name == "pgctl-wal" && it.alive());
                 if let Some(helper) = helper {
-                    // It lives for milliseconds.
+                    // The helper runs only for milliseconds, so it may already have exited.
                     let _ = lab::processes::signal(helper.pid, Signal::SIGKILL);
                     return Ok(());
                 }
@@ -277,7 +280,7 @@ async fn whoever_is_killed_at_whatever_moment_the_archive_is_whole() -> Result<(
             Victim::Store,
             Victim::Command,
         ];
-        // Each of the jobs comes round; whom it hits is thrown.
+        // Cycle through the jobs, and choose the victim at random.
         let job = jobs[usize::try_from(round)? % jobs.len()];
         let victim = victims[usize::try_from(dice.throw(victims.len() as u64))?];
         let mut playing = Round {
@@ -311,7 +314,7 @@ async fn after_each_failover_everything_comes_back() -> Result<()> {
         let played = async {
             let primary = scene.cluster.wait_for_primary(RECOVERY).await?;
             let address = scene.cluster.node(&primary).pg_address()?;
-            // Something that is not archived yet, and something that is on its way.
+            // Leave one segment that is being archived and one that is still open.
             sql::query(address, "SELECT pg_switch_wal()").await?;
             tokio::time::sleep(dice.pause(400)).await;
             let off = scene.cluster.node_mut(&primary).power_off()?;
@@ -319,7 +322,7 @@ async fn after_each_failover_everything_comes_back() -> Result<()> {
             ensure!(second != primary, "a node without power cannot be the primary");
             scene.cluster.node_mut(&primary).start().await?;
             if round % 8 == 0 {
-                // So that a restore does not replay all of it.
+                // Take a new backup to limit the WAL that a restore must replay.
                 scene.cluster.wait_all_in_sync(RECOVERY).await?;
                 scene.cluster.pgctl_ok(&["backup", "create"]).await?;
             }

@@ -1,4 +1,4 @@
-//! A cluster whose only repository is a bucket, of a server that speaks S3 and is not ours.
+//! Tests a cluster whose only repository is a bucket on a third-party S3 server (moto).
 
 use crate::archive::{Rescue, archived_up_to_now};
 use crate::scene::{RECOVERY, Scene, check, written};
@@ -9,7 +9,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Stdio};
 
-/// moto's server; it is killed at the end.
+/// A running moto server, which is killed when dropped.
 struct Moto {
     child: Child,
     address: SocketAddr,
@@ -17,14 +17,14 @@ struct Moto {
 
 impl Drop for Moto {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The server may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
 impl Moto {
-    /// Starts it with an empty bucket `pgctl`. `None`: PGCTL_TEST_MOTO does not say where the program is.
+    /// Starts moto with an empty bucket `pgctl`. Returns `None` if `PGCTL_TEST_MOTO` does not name the program.
     async fn start(lab: &Lab) -> Result<Option<Moto>> {
         let Ok(program) = std::env::var("PGCTL_TEST_MOTO") else {
             lab::skip("PGCTL_TEST_MOTO", "the variable is not set");

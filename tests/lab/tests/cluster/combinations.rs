@@ -1,4 +1,4 @@
-//! Poolers, password rotation, pauses and standby clusters in combination with a change of primary.
+//! Tests poolers, password rotation, pauses and standby clusters in combination with a change of primary.
 
 use crate::orders::{member, wait_explained};
 use crate::plain::Plain;
@@ -86,7 +86,7 @@ async fn only_this_clusters_pools_are_paused_and_every_ending_resumes_them() -> 
     foreign.batch_execute("BEGIN").await?;
     let client = connect(pooler.address, "postgres", "postgres").await?;
 
-    // Neither another server's transaction nor a pooler that is down prevents it.
+    // Neither an open transaction on another server nor an unreachable pooler prevents the switchover.
     cluster.pgctl_ok(&["switchover", "--to", "n2", "--yes"]).await?;
     client.batch_execute(INSERT).await?;
     until_paused(&console, &["held"]).await?;
@@ -170,7 +170,7 @@ async fn strict_mode_commits_through_a_pause_and_a_failover_during_a_password_ro
     .await?;
     reader.batch_execute(COUNT).await?;
     sql::query(primary, "SELECT pg_drop_replication_slot('cdc')").await?;
-    // A switchover is allowed during a pause, and its former primary must come back.
+    // A switchover is allowed during a pause, and the former primary must rejoin.
     cluster
         .pgctl_ok(&["switchover", "--to", "n3", "--yes", "--lose-slots"])
         .await?;

@@ -1,4 +1,4 @@
-//! Damaged WAL and pages are reported, repaired from another node where possible, and never restored silently.
+//! Tests that damaged WAL and pages are reported, repaired from another node if possible, and never restored silently.
 
 use crate::archive::{Rescue, archived_up_to_now, place};
 use crate::scene::{RECOVERY, until_value, with_goods};

@@ -1,4 +1,4 @@
-//! Disks that are full, and WAL that may not be kept for ever.
+//! Tests full and frozen disks, and the limit on retained WAL.
 
 use crate::orders::{events, member, wait_explained};
 use crate::scene::{RECOVERY, Scene};
@@ -6,8 +6,8 @@ use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, Node, OsUser, wait_until};
 use std::path::Path;
 
-/// A filesystem of its own at `folder` of a node that is off; it goes with the node's power. False, with a word about
-/// it, where none can be had.
+/// Mounts a tmpfs at `folder` on a node that has not started yet. The mount disappears on power-off. Reports a skip and
+/// returns false if mounting is not possible.
 async fn small_disk(node: &mut Node, folder: &Path, size: &str) -> Result<bool> {
     node.power_on().await?;
     std::fs::create_dir_all(folder)?;
@@ -38,7 +38,7 @@ async fn a_copy_for_which_there_is_no_space_is_told_and_made_when_there_is() -> 
     }
     cluster.start().await?;
     cluster.wait_in_sync(1, RECOVERY).await?;
-    wait_until("the full disk is told", RECOVERY, || async {
+    wait_until("the full disk is reported", RECOVERY, || async {
         let shown = member(&cluster, "n3").await?.context("n3 is a member")?;
         let trouble = shown["trouble"].as_str().unwrap_or_default();
         ensure!(trouble.contains("No space left on device"), "{shown}");
@@ -49,7 +49,7 @@ async fn a_copy_for_which_there_is_no_space_is_told_and_made_when_there_is() -> 
     in_host(cluster.node("n3"), "mount", &["-o", "remount,size=1g", folder])?;
     cluster.wait_in_sync(2, RECOVERY).await?;
     let shown = member(&cluster, "n3").await?.context("n3 is a member")?;
-    ensure!(shown["trouble"] == "", "the trouble is over: {shown}");
+    ensure!(shown["trouble"] == "", "the error was not cleared: {shown}");
     Ok(())
 }
 
@@ -66,15 +66,15 @@ async fn an_agent_that_cannot_write_its_log_gives_way_and_comes_back_when_it_can
     let filler = state.join("filler");
     let filler = filler.to_str().context("a path of ours")?;
     let full = Mono::now();
-    // It fails, for it is to take what there is.
+    // `dd` is expected to fail once the disk is full.
     let _ = in_host(
         scene.cluster.node("n1"),
         "dd",
         &["if=/dev/zero", &format!("of={filler}"), "bs=64k"],
     );
     let elsewhere = scene.cluster.node("n2").peer_address().to_string();
-    wait_until("the agent has given up", RECOVERY, || async {
-        // Each is an entry of the log, for whoever can write it.
+    wait_until("the agent has exited", RECOVERY, || async {
+        // Each command appends an entry to the Raft log.
         for order in ["pause", "resume"] {
             scene.cluster.pgctl(&["--endpoint", &elsewhere, order]).await?;
         }
@@ -102,7 +102,7 @@ async fn an_agent_that_cannot_write_its_log_gives_way_and_comes_back_when_it_can
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_slot_of_a_standby_that_is_gone_keeps_no_more_than_its_budget() -> Result<()> {
     const BUDGET: u64 = 64 << 20;
-    // For the sake of rewinds the agents let every server keep so much, slots or not.
+    // The agents make every server retain this much WAL for rewinds, regardless of slots.
     const KEPT_ANYHOW: u64 = 256 << 20;
     const SEGMENT: u64 = 16 << 20;
     let lab = Lab::new()?;
@@ -138,7 +138,7 @@ async fn the_slot_of_a_standby_that_is_gone_keeps_no_more_than_its_budget() -> R
             "a slot keeps {kept} bytes"
         );
         let held = lab::sql::value(primary.pg_address()?, "SELECT sum(size) FROM pg_ls_waldir()").await?;
-        // What is recycled for the next checkpoint comes on top: up to `max_wal_size`.
+        // Allow for recycled segments, up to `max_wal_size`.
         ensure!(
             held.parse::<u64>()? <= KEPT_ANYHOW + 4 * SEGMENT + SEGMENT,
             "pg_wal holds {held} bytes"
@@ -146,7 +146,7 @@ async fn the_slot_of_a_standby_that_is_gone_keeps_no_more_than_its_budget() -> R
         Ok(())
     })
     .await?;
-    // What it lacks is nowhere any more, so it is copied anew, and its old data are set aside.
+    // The WAL that the standby needs is gone, so it is reinitialized and its old data directory is set aside.
     scene.cluster.node_mut(&gone).start().await?;
     scene.cluster.wait_all_in_sync(2 * RECOVERY).await?;
     let aside = events(&scene.cluster, "data-set-aside").await?;
@@ -155,7 +155,7 @@ async fn the_slot_of_a_standby_that_is_gone_keeps_no_more_than_its_budget() -> R
     Ok(())
 }
 
-/// How much room there is at `folder` of a node, bytes.
+/// Returns the free space at `folder` on a node, in bytes.
 fn free(node: &Node, folder: &str) -> Result<u64> {
     let told = in_host(node, "stat", &["-f", "-c", "%a %S", folder])?;
     let numbers: Vec<u64> = told
@@ -194,7 +194,7 @@ async fn a_primary_whose_wal_volume_is_full_moves_to_a_node_with_room_and_gives_
     let ballast = disk.join("data.pgctl-ballast");
     let ballast = ballast.to_str().context("a path of ours")?;
     in_host(scene.cluster.node("n1"), "test", &["-s", ballast]).context("a ballast is made")?;
-    // Less than is kept in reserve, more than a server dies of.
+    // Leave less free space than the reserve, but enough for the server to keep running.
     let filler = format!("{folder}/filler");
     let size = free(scene.cluster.node("n1"), folder)? - LEFT;
     in_host(
@@ -213,16 +213,16 @@ async fn a_primary_whose_wal_volume_is_full_moves_to_a_node_with_room_and_gives_
     let history = scene.cluster.pgctl_ok(&["history"]).await?;
     ensure!(
         history.contains("switchover"),
-        "it was handed over in good order: {history}"
+        "expected a switchover: {history}"
     );
-    // Nothing at all: what was kept for this is given up.
+    // Fill the disk completely, so that the agent deletes the ballast file.
     let rest = format!("{folder}/rest");
     let _ = in_host(
         scene.cluster.node("n1"),
         "dd",
         &["if=/dev/zero", &format!("of={rest}"), "bs=64k"],
     );
-    wait_until("the ballast is given up", RECOVERY, || async {
+    wait_until("the ballast file is deleted", RECOVERY, || async {
         ensure!(
             in_host(scene.cluster.node("n1"), "test", &["-e", ballast]).is_err(),
             "it is still there"
@@ -265,7 +265,7 @@ async fn a_primary_whose_disk_stands_still_loses_its_lease_and_comes_back_when_i
         anyhow::Ok(second)
     }
     .await;
-    // First of all: what waits for a frozen file system cannot be ended.
+    // Unfreeze before checking the outcome, because a process that waits for a frozen file system cannot be killed.
     in_host(scene.cluster.node("n1"), "fsfreeze", &["-u", folder])?;
     ensure!(
         outcome? != "n1",
@@ -275,8 +275,8 @@ async fn a_primary_whose_disk_stands_still_loses_its_lease_and_comes_back_when_i
     Ok(())
 }
 
-/// An ext4 of its own at `folder` of a node that is off, which can be frozen. False, with a word about it, where none
-/// can be had.
+/// Mounts an ext4 file system that can be frozen at `folder` on a node that has not started yet. Reports a skip and
+/// returns false if that is not possible.
 pub async fn own_file_system(node: &mut Node, folder: &Path, size: &str) -> Result<bool> {
     node.power_on().await?;
     std::fs::create_dir_all(folder)?;
@@ -290,7 +290,7 @@ pub async fn own_file_system(node: &mut Node, folder: &Path, size: &str) -> Resu
         .and_then(|_| in_host(node, "mkfs.ext4", &["-q", "-F", image]))
         .and_then(|_| in_host(node, "mount", &["-o", "loop", image, path]))
         .and_then(|_| in_host(node, "chown", &[&format!("{}:{}", owner.uid, owner.gid), path]))
-        // Where it cannot be frozen there is nothing to test.
+        // The tests are pointless if freezing does not work.
         .and_then(|_| in_host(node, "fsfreeze", &["-f", path]))
         .and_then(|_| in_host(node, "fsfreeze", &["-u", path]));
     if let Err(why) = &made {

@@ -1,4 +1,4 @@
-//! The strings of `pgctl dsn --for`, used by the real drivers that `scripts/client-drivers` installs.
+//! Tests the connection strings of `pgctl dsn --for` with the real drivers that `scripts/client-drivers` installs.
 
 use crate::scene::{RECOVERY, in_sync};
 use anyhow::{Context, Result, ensure};

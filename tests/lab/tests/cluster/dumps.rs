@@ -1,4 +1,4 @@
-//! Logical dumps: taken from a standby, and loaded somewhere else.
+//! Tests logical dumps that are taken from a standby and loaded into another database.
 
 use crate::archive::place;
 use crate::scene::{RECOVERY, in_sync};
@@ -14,7 +14,7 @@ async fn a_dumped_table_is_loaded_into_another_database() -> Result<()> {
     let repository = place(&lab)?;
     let mut cluster = Cluster::builder(&lab, "dumps").repository(&repository).build()?;
     let (_, address) = in_sync(&mut cluster).await?;
-    // A name that a shell, a connection string and an object store would each take for something else.
+    // The first name has characters that are special to a shell, a connection string and an object store.
     for text in [
         "CREATE DATABASE \"it's /x\"",
         "CREATE DATABASE rescue",
@@ -26,7 +26,7 @@ async fn a_dumped_table_is_loaded_into_another_database() -> Result<()> {
     ] {
         sql::query(address, text).await?;
     }
-    // A dump holds what its standby has replayed when it begins.
+    // A dump contains only what its standby has replayed when it starts.
     for node in cluster.data_nodes() {
         wait_until("the last table is replayed", RECOVERY, || async {
             let there = sql::value(node.pg_address()?, "SELECT to_regclass('other') IS NOT NULL").await?;
@@ -104,7 +104,7 @@ async fn a_dumped_table_is_loaded_into_another_database() -> Result<()> {
     Ok(())
 }
 
-/// One schema out of a dump that several connections wrote, loaded by several into `rescue`.
+/// Takes a parallel dump, and loads one of its schemas in parallel into the database `rescue`.
 #[allow(clippy::disallowed_methods, reason = "an independent client")]
 async fn in_parallel(lab: &Lab, cluster: &Cluster, bin_dir: &str, target: &str) -> Result<()> {
     let taken = "dump create --database postgres --jobs 2 --keep-until 2099-01-01T00:00Z -o json";

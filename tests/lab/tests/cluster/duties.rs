@@ -1,4 +1,4 @@
-//! Work by a schedule: done once, whoever dies.
+//! Tests scheduled backups and restore drills, including that a job runs exactly once when its node dies.
 
 use crate::archive::{archived_up_to_now, newest_segment, place};
 use crate::orders::events;
@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::fs;
 use std::time::Duration;
 
-/// Until the schedule comes round, a node is given up, and another one has copied everything.
+/// Long enough for the schedule to fire, a node to be declared lost, and another node to take the backup.
 const DONE_WITHIN: Duration = Duration::from_secs(300);
 
 async fn schedule(cluster: &Cluster) -> Result<Value> {
@@ -36,7 +36,7 @@ async fn a_backup_whose_node_dies_is_taken_by_another_one_and_once() -> Result<(
         .repository(&repository)
         .build()?;
     let (primary, address) = in_sync(&mut cluster).await?;
-    // Within the next minute, but not at once.
+    // Schedule the backup about a minute ahead.
     let minute =
         "SELECT to_char(date_trunc('minute', now() + interval '70 s') AT TIME ZONE 'UTC', 'MI HH24')";
     let due = sql::value(address, minute).await?;
@@ -54,7 +54,7 @@ async fn a_backup_whose_node_dies_is_taken_by_another_one_and_once() -> Result<(
         first != primary,
         "the primary is copied although there are standbys"
     );
-    // So that it is in the middle of it.
+    // Wait until the backup is in progress.
     wait_until("something is in the repository", RECOVERY, || async {
         let copying = std::process::Command::new("find")
             .args([
@@ -88,11 +88,11 @@ async fn a_backup_whose_node_dies_is_taken_by_another_one_and_once() -> Result<(
     );
     ensure!(
         events(&cluster, "backup-lost").await?.len() == 1,
-        "the loss is told"
+        "expected one backup-lost event"
     );
     ensure!(
         events(&cluster, "backup-complete").await?.len() == 1,
-        "the end is told"
+        "expected one backup-complete event"
     );
     let metrics = cluster.node(&primary).http("/metrics").await?.body;
     ensure!(
@@ -138,11 +138,11 @@ async fn a_drill_restores_what_was_backed_up_and_leaves_nothing_behind() -> Resu
         Ok(())
     })
     .await?;
-    ensure!(events(&cluster, "drill-complete").await?.len() == 1, "it is told");
+    ensure!(events(&cluster, "drill-complete").await?.len() == 1, "expected one drill-complete event");
     let kept = std::process::Command::new("find")
         .args([repository.as_os_str(), "-path".as_ref(), "*/drills/*".as_ref()])
         .output()?;
-    ensure!(!kept.stdout.is_empty(), "what it found is kept");
+    ensure!(!kept.stdout.is_empty(), "the drill's result is not stored");
     let config = cluster
         .node(&node)
         .host()
@@ -162,9 +162,9 @@ async fn a_drill_restores_what_was_backed_up_and_leaves_nothing_behind() -> Resu
     let preview: Value = serde_json::from_str(&cluster.pgctl_ok(&preview).await?)?;
     ensure!(
         preview["forecast"]["times"]["drill"] == found["id"] && preview["forecast"]["segments_left_out"] != 0,
-        "a preview tells how long it will take, as a drill has measured it: {preview}"
+        "the preview lacks an estimate based on the drill: {preview}"
     );
-    // A check that fails, and a segment that is damaged, fail the drill.
+    // A failing check query and a damaged segment each fail the drill.
     cluster
         .pgctl_ok(&["config", "set", "drill_sql=SELECT count(*) FROM nowhere"])
         .await?;
@@ -213,7 +213,7 @@ async fn scheduled_drills_restore_the_newest_and_an_older_backup_and_the_reposit
     cluster
         .pgctl_ok(&["config", "set", "drill_schedule=* * * * *"])
         .await?;
-    let told = wait_until("two drills have come off", DONE_WITHIN, || async {
+    let told = wait_until("two drills have completed", DONE_WITHIN, || async {
         let told = events(&cluster, "drill-complete").await?;
         ensure!(told.len() >= 2, "{told:?}");
         Ok(told)

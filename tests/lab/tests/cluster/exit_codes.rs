@@ -1,7 +1,8 @@
-//! What a real server makes of the exit codes of `pgctl-wal`: the rules that it keeps are true of the server.
+//! Tests how a real server reacts to the exit codes of `pgctl-wal`.
 //!
-//! A recovery that is told "not there" ends, and the server becomes writable; one that is told anything else must stop. A
-//! standby that follows must never be stopped by its archive. An archiver that is told "no" must live on and count it.
+//! If a segment is reported as absent, recovery ends and the server becomes writable. After any other failure, recovery
+//! must stop. An archive error must never stop a streaming standby. The archiver must survive a failed push and count
+//! it.
 
 use anyhow::{Context, Result, ensure};
 use lab::{DEADLINE, Host, Lab, OsUser, binaries, sql, wait_until};
@@ -15,18 +16,18 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// What the agent in this test says.
+/// The fake agent's behavior.
 #[derive(Default)]
 struct Script {
-    /// Segments and histories that it has.
+    /// The segments and history files that it serves.
     files: BTreeMap<String, Vec<u8>>,
-    /// Names to which it answers with trouble.
+    /// The file names for which it returns an error.
     trouble: Vec<String>,
     /// Whether a push succeeds.
     takes: bool,
 }
 
-/// An agent that answers `pgctl-wal` from a script.
+/// Starts a fake agent that replies to `pgctl-wal` according to `script`.
 fn agent(socket: &Path, script: Arc<Mutex<Script>>) -> Result<()> {
     let listener = UnixListener::bind(socket)?;
     fs::set_permissions(socket, fs::Permissions::from_mode(0o666))?;
@@ -56,14 +57,14 @@ fn agent(socket: &Path, script: Arc<Mutex<Script>>) -> Result<()> {
                 },
                 _ => b"what?\n".to_vec(),
             };
-            // Whoever asked may be gone.
+            // The client may have disconnected.
             let _ = (&stream).write_all(&answer);
         }
     });
     Ok(())
 }
 
-/// One server that no agent of ours looks after.
+/// A server that no agent manages.
 struct Plain {
     host: Host,
     user: OsUser,
@@ -100,14 +101,14 @@ impl Plain {
     }
 
     fn stop(&self, mode: &str) {
-        // It may have stopped by itself: that is what some cases are about.
+        // In some test cases the server has already stopped.
         let _ = self.run(
             "pg_ctl",
             &["-D", &self.data.display().to_string(), "-m", mode, "stop"],
         );
     }
 
-    /// A command that the server has run may outlive it, and write there still.
+    /// Removes the data directory. Retries, because a command that the server started may still be writing there.
     fn remove_data(&self) -> Result<()> {
         let begun = Instant::now();
         loop {
@@ -132,19 +133,19 @@ impl Plain {
 
 struct Bench {
     plain: Plain,
-    /// The data directory as it was backed up.
+    /// The base backup of the data directory.
     copy: PathBuf,
     socket: PathBuf,
     helper: PathBuf,
     script: Arc<Mutex<Script>>,
-    /// The archived segments, oldest first; the last one has the last rows.
+    /// The archived segments, oldest first. The last one contains the last rows.
     segments: Vec<String>,
 }
 
 const ROWS: &str = "SELECT count(*) FROM rows";
 
 impl Bench {
-    /// A server that has archived 3 segments with 1,000 rows each since its backup was taken.
+    /// Takes a base backup, then archives three segments with 1,000 rows each.
     async fn new(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<Bench> {
         let mut host = lab.host(name)?;
         host.power_on().await?;
@@ -256,7 +257,7 @@ impl Bench {
         })
     }
 
-    /// Puts the backup in place, to recover with `verb`, and starts it.
+    /// Restores the backup and starts recovery, with `verb` as the `pgctl-wal` subcommand.
     fn recover(&self, signal: &str, verb: &str, more: &[(&str, &str)]) -> Result<()> {
         self.plain.stop("immediate");
         self.plain.remove_data()?;
@@ -317,11 +318,11 @@ async fn matrix(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()> {
     let last = bench.segments[bench.segments.len() - 1].clone();
     let middle = bench.segments[bench.segments.len() - 2].clone();
 
-    // All that there is, and then "absent": recovery ends there.
+    // All segments are served, then "absent" ends recovery.
     bench.recover("recovery.signal", "get", &[])?;
     bench.ends_with("3000").await?;
 
-    // Trouble with a segment that is there: the server stops, and goes on once the trouble is over.
+    // An error for an existing segment stops the server. Recovery continues once the error is gone.
     bench.script(|script| script.trouble = vec![middle.clone()]);
     bench.recover("recovery.signal", "get", &[])?;
     bench.stops().await?;
@@ -329,12 +330,13 @@ async fn matrix(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()> {
     bench.plain.start()?;
     bench.ends_with("3000").await?;
 
-    // With 1 instead, as other tools end for an outage, the server is promoted without its rows: why 200 is needed.
+    // With exit code 1, which other tools use for an outage, the server is promoted and loses rows. This is why exit
+    // code 200 is needed.
     bench.script(|script| script.trouble = vec![last.clone()]);
     bench.recover("recovery.signal", "get-or-stream", &[])?;
     bench.ends_with("2000").await?;
 
-    // No agent at all: the same as trouble.
+    // An unreachable agent counts as an error.
     let nobody = format!(
         "{} {} get %f %p",
         bench.helper.display(),
@@ -343,12 +345,12 @@ async fn matrix(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()> {
     bench.recover("recovery.signal", "get", &[("restore_command", &nobody)])?;
     bench.stops().await?;
 
-    // A mistake in the command line.
+    // An invalid command line counts as an error.
     let mistaken = format!("{} {} get %f", bench.helper.display(), bench.socket.display());
     bench.recover("recovery.signal", "get", &[("restore_command", &mistaken)])?;
     bench.stops().await?;
 
-    // A target that is not reached ends in an error whatever the code was.
+    // A recovery target that is not reached is fatal regardless of the exit code.
     bench.script(|script| script.trouble = vec![last.clone()]);
     bench.recover(
         "recovery.signal",
@@ -357,7 +359,7 @@ async fn matrix(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()> {
     )?;
     bench.stops().await?;
 
-    // A standby goes on through all trouble, and takes the segment when that is over.
+    // A standby keeps running during errors, and fetches the segment afterward.
     bench.recover(
         "standby.signal",
         "get-or-stream",
@@ -387,7 +389,7 @@ async fn matrix(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()> {
         "it was promoted"
     );
 
-    // 200 takes a standby down: why it is never given to one.
+    // Exit code 200 stops a standby, which is why `get-or-stream` never returns it.
     bench.script(|script| script.trouble = vec![last.clone()]);
     bench.recover(
         "standby.signal",
@@ -406,7 +408,7 @@ async fn matrix(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// The archiver's half.
+/// Tests the exit codes of `pgctl-wal push`.
 async fn pushes(bench: &Bench) -> Result<()> {
     bench.script(|script| {
         script.trouble.clear();
@@ -445,7 +447,8 @@ async fn pushes(bench: &Bench) -> Result<()> {
         plain.value(archiver).await? == before,
         "the archiver died of a refusal"
     );
-    // A helper that is not there ends with 127, which nobody counts: that is why waiting files are looked at instead.
+    // A missing helper exits with 127, which `pg_stat_archiver` does not count. This is why pgctl monitors the waiting
+    // files instead.
     let counted = plain.value("SELECT failed_count FROM pg_stat_archiver").await?;
     let missing = format!(
         "{}.gone {} push %p",

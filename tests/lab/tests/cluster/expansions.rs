@@ -1,4 +1,4 @@
-//! A version of a schema that is opened while the primary dies, with the old program at work all the while.
+//! Tests an expand and contract migration during a failover, while the old application keeps writing.
 
 use crate::rollouts::{OWNER, Stage, connect, value};
 use crate::scene::RECOVERY;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Slow enough to be killed in.
+/// A migration whose backfill is slow enough to be interrupted.
 const CHANGE: &str = "
 -- pgctl:down amount = round(amount * 100)
 ALTER TABLE orders ALTER COLUMN amount TYPE numeric(12,2) USING amount / 100.0 + length(pg_sleep(0.0005)::text);
@@ -19,7 +19,8 @@ ALTER TABLE orders ALTER COLUMN id TYPE bigint;
 ALTER TABLE orders RENAME COLUMN touched TO seen;
 ";
 
-/// Inserts rows, and changes them, at whichever server takes writes; what was acknowledged, and what may have been.
+/// Inserts and updates rows on whichever server is writable. Returns the acknowledged amounts by ID, and the highest ID
+/// used.
 async fn old_program(servers: Vec<SocketAddr>, stop: Arc<AtomicBool>) -> (BTreeMap<u64, u64>, u64) {
     let (mut acknowledged, mut id) = (BTreeMap::new(), 10_000_u64);
     while !stop.load(Ordering::Relaxed) {
@@ -39,7 +40,7 @@ async fn old_program(servers: Vec<SocketAddr>, stop: Arc<AtomicBool>) -> (BTreeM
                 acknowledged.insert(id, id % 977);
                 let update = format!("UPDATE orders SET amount = amount + 1 WHERE id = {id}");
                 if client.batch_execute(&update).await.is_err() {
-                    // It may have happened or not.
+                    // The update's outcome is unknown.
                     acknowledged.remove(&id);
                     break;
                 }
@@ -122,12 +123,12 @@ async fn a_version_opens_and_closes_without_a_lost_write_though_the_primary_dies
         "the schemas differ: {broken} and {straight}"
     );
     ensure!(versions(&stage, "broken").await?[0]["state"] == "open");
-    // What an open version needs is no leftover.
+    // Objects that an open version needs are not leftovers.
     let words = ["ddl", "janitor", "--database", "broken", "-o", "json"];
     let janitor: Value = serde_json::from_str(&stage.scene.cluster.pgctl_ok(&words).await?)?;
     ensure!(janitor["leftovers"] == serde_json::json!([]), "{janitor}");
 
-    // The old program is at work: nothing is contracted, and who it is is said.
+    // While the old application is active, the contract step fails and reports why.
     let contract = [
         "ddl",
         "contract",

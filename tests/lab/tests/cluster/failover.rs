@@ -1,4 +1,4 @@
-//! Something dies.
+//! Tests failover after the loss of a node or a server.
 
 use crate::disks::moved_from;
 use crate::scene::{RECOVERY, Scene};
@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_primarys_node_loses_power_and_comes_back() -> Result<()> {
     for bin_dir in binaries::postgres_bin_dirs()? {
-        // A lab of its own for each version: nodes of one name in one lab share their folders.
+        // Use a new lab for each version, because nodes with the same name in one lab share their directories.
         let lab = Lab::new()?;
         let mut scene = Scene::start(&lab, "power", |cluster| {
             cluster.postgres(bin_dir).timing("lan-fast")
@@ -33,7 +33,7 @@ async fn the_postmaster_is_killed_and_another_node_takes_over() -> Result<()> {
         .cluster
         .node(&scene.first)
         .signal_postmaster(Signal::SIGKILL)?;
-    // Its backends outlive it for a moment, and may acknowledge: the next row says nothing yet.
+    // The backends outlive the postmaster briefly and may still acknowledge writes, so wait for the new primary first.
     moved_from(&scene.cluster, &scene.first).await?;
     scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
     scene.end().await?;
@@ -52,7 +52,7 @@ async fn a_standby_is_lost_and_the_synchronous_set_shrinks_and_grows_again() -> 
         primary == scene.first,
         "the loss of a standby must not move the primary"
     );
-    // With the set shrunk, the loss of the primary, too, is survived.
+    // Once the set has shrunk, the cluster also survives the loss of the primary.
     wait_until("the synchronous set is settled", DEADLINE, || async {
         let names = scene
             .cluster
@@ -98,7 +98,7 @@ async fn nothing_fails_over_by_itself_while_no_standby_is_in_sync() -> Result<()
     for name in scene.others.clone() {
         scene.cluster.node_mut(&name).power_off()?;
     }
-    // A majority of the agents is gone, so the primary must stop by itself...
+    // A majority of the agents is down, so the primary must stop accepting writes.
     let first = scene.first.clone();
     wait_until("the primary has stopped acknowledging", RECOVERY, || async {
         ensure!(
@@ -108,7 +108,7 @@ async fn nothing_fails_over_by_itself_while_no_standby_is_in_sync() -> Result<()
         Ok(())
     })
     .await?;
-    // ...and with it gone the others must not make up a primary of what they have: one of them may lack rows.
+    // With the primary down too, a single standby must not be promoted, because it may lack rows.
     scene.cluster.node_mut(&first).power_off()?;
     let one = scene.others[0].clone();
     scene.cluster.node_mut(&one).start().await?;

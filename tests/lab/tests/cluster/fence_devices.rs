@@ -1,5 +1,5 @@
-//! Fence devices: the machine of a lost primary is off before another node takes over, where that is required. The
-//! device is a fence agent of the ClusterLabs protocol whose power switch is the test itself.
+//! Tests STONITH: if it is required, a lost primary's machine must be off before another node is promoted. The fence
+//! device is a script that implements the ClusterLabs fence agent protocol, and the test controls its power state.
 
 use crate::orders::{epoch, json, member, refused, wait_explained};
 use crate::scene::{RECOVERY, Scene};
@@ -9,13 +9,13 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-/// A power distribution unit: agents press its buttons, and the test is the electricity.
+/// A simulated power distribution unit. Agents request a power-off, and the test performs it.
 struct Pdu {
     folder: PathBuf,
 }
 
 impl Pdu {
-    /// In a folder of its own, with the program that agents run.
+    /// Creates the device in `folder`, including the fence agent script.
     fn new(folder: PathBuf) -> Result<Pdu> {
         fs::create_dir_all(&folder)?;
         let at = folder.display();
@@ -38,7 +38,7 @@ impl Pdu {
         Ok(Pdu { folder })
     }
 
-    /// The devices of every node, as each node's file has them.
+    /// Adds a fence device for every node to each node's configuration.
     fn wire(&self, cluster: &mut Cluster) -> Result<()> {
         let names: Vec<String> = cluster.names();
         let devices = names.iter().map(|name| {
@@ -75,7 +75,7 @@ impl Pdu {
     }
 }
 
-/// Whether any of the nodes says that it is primary.
+/// Fails if any node reports itself as primary.
 async fn nobody_serves(cluster: &Cluster) -> Result<()> {
     for node in cluster.data_nodes() {
         ensure!(!node.says("/primary").await, "{} is primary", node.name());
@@ -102,7 +102,7 @@ async fn nobody_is_promoted_before_the_device_says_that_the_old_primary_is_off()
     scene.cluster.pgctl_ok(&set).await?;
     test_in_peace(&scene, &pdu).await?;
 
-    // The device is broken: nobody takes over, and the operator is told why.
+    // While the device is broken, no node is promoted and `explain` reports why.
     let before = epoch(&scene.cluster).await?;
     fs::write(pdu.file("broken"), "")?;
     scene.cluster.isolate(&first)?;
@@ -132,7 +132,7 @@ async fn nobody_is_promoted_before_the_device_says_that_the_old_primary_is_off()
     ensure!(epoch(&scene.cluster).await? == before, "an epoch was granted");
     nobody_serves(&scene.cluster).await?;
 
-    // It is mended; the button is pressed, and nothing happens before the machine is off.
+    // Once the device works, the power-off is requested, but no node is promoted until the machine is off.
     fs::remove_file(pdu.file("broken"))?;
     pdu.pressed(&first).await?;
     ensure!(
@@ -160,10 +160,10 @@ async fn test_in_peace(scene: &Scene, pdu: &Pdu) -> Result<()> {
     let results = test["results"].as_array().context("results")?;
     ensure!(results.len() == 2, "every other agent is asked: {test}");
     ensure!(results.iter().all(|one| one["power"] == "on"), "{test}");
-    ensure!(!test.to_string().contains("hunter2"), "a secret is told: {test}");
+    ensure!(!test.to_string().contains("hunter2"), "the output contains a secret: {test}");
     ensure!(
         !pdu.file(&format!("pressed-{target}")).exists(),
-        "to ask presses nothing"
+        "a status query requested a power-off"
     );
     let first = ["fence", "test", scene.first.as_str(), "--off", "--yes"];
     refused(&scene.cluster, &first, 1, &["is the primary"]).await?;
@@ -191,7 +191,7 @@ async fn proof_is_kept(scene: &Scene, first: &str, before: u64) -> Result<()> {
     Ok(())
 }
 
-/// A standby and then the primary are kept out, and let in again.
+/// Fences and unfences a standby, then the primary.
 async fn fenced_by_hand(scene: &Scene) -> Result<()> {
     let cluster = &scene.cluster;
     let primary = cluster.primary().await?;
@@ -275,7 +275,7 @@ async fn an_agent_that_requires_a_watchdog_does_not_start_without_one_and_one_th
     want(&mut cluster, "n1", "automatic");
     cluster.start().await?;
     cluster.wait_in_sync(2, RECOVERY).await?;
-    wait_until("the missing device is told", RECOVERY, || async {
+    wait_until("the missing device is reported", RECOVERY, || async {
         let shown = member(&cluster, "n1").await?.context("a member")?;
         ensure!(shown["watchdog"]["state"] == "absent", "{shown}");
         let status = cluster.pgctl_ok(&["status"]).await?;

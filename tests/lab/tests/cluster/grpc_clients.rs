@@ -1,4 +1,4 @@
-//! The gRPC API as other programs see it: `grpcurl` through reflection, and the Node.js example.
+//! Tests the gRPC API with third-party clients: `grpcurl` through reflection, and the Node.js example.
 
 use crate::scene::in_sync;
 use anyhow::{Context, Result, ensure};
@@ -7,7 +7,7 @@ use serde_json::Value;
 use std::path::{Path, PathBuf};
 use tokio::process::Command;
 
-/// The output of a program, or its error output as the error.
+/// Runs a program and returns its output. Fails with its standard error.
 async fn run(command: &mut Command) -> Result<String> {
     let output = command.kill_on_drop(true).output().await?;
     ensure!(

@@ -1,4 +1,4 @@
-//! The guard: what happens to a server whose agent cannot end it, and to a node that loses its guard.
+//! Tests the guard: it must kill the server if the agent cannot, and must be replaced if it dies.
 
 use crate::partition::lab_with_network;
 use crate::scene::{RECOVERY, Scene};
@@ -47,10 +47,10 @@ async fn the_server_of_a_dead_agent_is_ended() -> Result<()> {
     Ok(())
 }
 
-/// The guard is hit by `signal` while the primary writes.
+/// Sends `signal` to the guard while the primary is writing, and checks that the agent replaces it.
 async fn guard_is_replaced(name: &str, signal: Signal) -> Result<()> {
     let lab = Lab::new()?;
-    // A lease that is long beside what a busy machine needs to start a process.
+    // Use a lease that is long compared with the time that a busy machine needs to start a process.
     let scene = Scene::start(&lab, name, |cluster| cluster.timing("default")).await?;
     let first = scene.first.clone();
     let node = scene.cluster.node(&first);
@@ -68,7 +68,7 @@ async fn guard_is_replaced(name: &str, signal: Signal) -> Result<()> {
     scene.writer.wait_for_acks(100, DEADLINE).await?;
     ensure!(
         node.postmaster_pid() == Some(server),
-        "the server was ended although the agent was well"
+        "the server was killed although the agent was healthy"
     );
     scene.end().await?;
     Ok(())
@@ -99,14 +99,14 @@ async fn the_kernel_keeps_clients_from_a_server_whose_agent_and_guard_are_frozen
     let guard = node.guard_pid().context("a guard")?;
     lab::processes::signal(guard, Signal::SIGSTOP)?;
     let frozen = node.signal_agent(Signal::SIGSTOP)?;
-    wait_until("the old primary answers nobody", RECOVERY, || async {
+    wait_until("the old primary is unreachable", RECOVERY, || async {
         ensure!(node.sql("SELECT 1").await.is_err(), "it still does");
         Ok(())
     })
     .await?;
     ensure!(
         node.postmaster_pid() == Some(server),
-        "the server has ended: this shows nothing about the kernel"
+        "the server exited, so the kernel lease was not tested"
     );
     scene.writer.wait_for_ack_after(frozen, RECOVERY).await?;
     lab::processes::signal(guard, Signal::SIGCONT)?;

@@ -1,4 +1,4 @@
-//! A server that lives and does not work.
+//! Tests servers that are running but hung, out of connections, or crashing repeatedly.
 
 use crate::disks::moved_from;
 use crate::orders::{epoch, wait_explained};
@@ -16,7 +16,7 @@ async fn a_stopped_postmaster_is_replaced_once_its_open_sessions_are_gone() -> R
     let scene = Scene::start(&lab, "hang", |cluster| cluster.timing("lan-fast")).await?;
     let (first, before) = (scene.first.clone(), epoch(&scene.cluster).await?);
     scene.cluster.node(&first).signal_postmaster(Signal::SIGSTOP)?;
-    // Sessions that are open go on and commit: only whoever connects anew sees that it hangs.
+    // Existing sessions keep committing. Only new connections notice the hang.
     scene.writer.wait_for_acks(20, DEADLINE).await?;
     wait_explained(
         &scene.cluster,
@@ -25,7 +25,7 @@ async fn a_stopped_postmaster_is_replaced_once_its_open_sessions_are_gone() -> R
         RECOVERY,
     )
     .await?;
-    // Longer than hang_after_ms.
+    // Wait longer than `hang_after_ms`.
     tokio::time::sleep(Duration::from_secs(7)).await;
     ensure!(
         epoch(&scene.cluster).await? == before,
@@ -40,7 +40,7 @@ async fn a_stopped_postmaster_is_replaced_once_its_open_sessions_are_gone() -> R
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[allow(clippy::disallowed_methods, reason = "an independent client")]
 async fn a_primary_without_a_free_connection_is_left_alone() -> Result<()> {
-    // Longer than it takes to count as hung, several times.
+    // Several times `hang_after_ms`.
     const LONG_ENOUGH: Duration = Duration::from_secs(4);
     let lab = Lab::new()?;
     let scene = Scene::start(&lab, "crowd", |cluster| cluster.timing("lan-fast")).await?;
@@ -51,22 +51,22 @@ async fn a_primary_without_a_free_connection_is_left_alone() -> Result<()> {
     let before = epoch(&scene.cluster).await?;
     let address = scene.cluster.node(&scene.first).pg_address()?;
     let mut crowd = Vec::new();
-    // The reserved ones too: they are superusers.
+    // These superuser connections also use up the reserved slots.
     while let Ok((client, connection)) = sql::config(address).connect(NoTls).await {
         crowd.push((client, tokio::spawn(connection)));
-        ensure!(crowd.len() < 200, "the server never turns anybody away");
+        ensure!(crowd.len() < 200, "the server never rejects a connection");
     }
     wait_explained(&scene.cluster, &scene.first, &["connections-are-free"], RECOVERY).await?;
     tokio::time::sleep(LONG_ENOUGH).await;
     ensure!(
         sql::config(address).connect(NoTls).await.is_err(),
-        "there was room for one more: this shows nothing"
+        "a connection slot was still free, so the test is inconclusive"
     );
     scene.writer.wait_for_acks(20, DEADLINE).await?;
     ensure!(scene.cluster.primary().await? == scene.first, "the primary moved");
     ensure!(
         epoch(&scene.cluster).await? == before,
-        "a crowd is no reason for a new epoch"
+        "connection exhaustion caused a new epoch"
     );
     let said = scene
         .cluster
@@ -77,7 +77,7 @@ async fn a_primary_without_a_free_connection_is_left_alone() -> Result<()> {
         "the server counts as hung: {said}"
     );
     drop(crowd);
-    wait_until("the crowd is gone", RECOVERY, || async {
+    wait_until("connections are available again", RECOVERY, || async {
         let said = scene
             .cluster
             .pgctl_ok(&["explain", "--node", &scene.first])
@@ -114,7 +114,8 @@ async fn a_primary_that_does_not_stay_up_is_replaced_and_started_with_pauses() -
     let lab = Lab::new()?;
     let mut scene = Scene::start(&lab, "loop", |cluster| cluster.timing("lan-fast")).await?;
     let victim = scene.others[0].clone();
-    // Its server runs on; the next start is the one that fails. Settings that the agent has written would be taken back.
+    // The server keeps running, but its next start fails. Edit the file directly, because the agent would revert a
+    // setting that it wrote itself.
     let postgres = scene.cluster.node(&victim).config.postgres.as_ref();
     let by_hand = postgres.context("a data node")?.data_dir.join("postgresql.conf");
     let before_that = std::fs::read_to_string(&by_hand)?;
@@ -126,7 +127,7 @@ async fn a_primary_that_does_not_stay_up_is_replaced_and_started_with_pauses() -
         .await?;
     scene.cluster.wait_all_in_sync(RECOVERY).await?;
     scene.cluster.node(&victim).signal_postmaster(Signal::SIGKILL)?;
-    // Its backends outlive it for a moment, and may acknowledge: the next row says nothing yet.
+    // The backends outlive the postmaster briefly and may still acknowledge writes, so wait for the new primary first.
     moved_from(&scene.cluster, &victim).await?;
     scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
     wait_explained(&scene.cluster, &victim, &["server-stays-up"], RECOVERY).await?;
@@ -135,7 +136,7 @@ async fn a_primary_that_does_not_stay_up_is_replaced_and_started_with_pauses() -
         log.matches("started PostgreSQL").count()
     };
     let before = starts(&scene);
-    // Without the pauses there would be several a second.
+    // Without the backoff, there would be several starts per second.
     tokio::time::sleep(Duration::from_secs(5)).await;
     let meanwhile = starts(&scene) - before;
     ensure!(meanwhile <= 2, "{meanwhile} starts within five seconds");

@@ -1,4 +1,5 @@
-//! The whole cluster goes back to a point in time: looked at, gone on from, given up, committed, whoever dies meanwhile.
+//! Tests in-place point-in-time recovery of a whole cluster: inspecting, stepping, aborting and committing, including
+//! agent crashes.
 
 use crate::archive::{Rescue, archived_up_to_now, place};
 use crate::orders::events;
@@ -9,16 +10,16 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::path::Path;
 
-/// Three nodes in sync with a backup, and rows before and after it.
+/// Three synchronized nodes with a backup, and rows written before and after it.
 pub(crate) struct Shop {
     pub(crate) cluster: Cluster,
     primary: String,
-    /// Positions at which the table has 2000, and 2500 rows.
+    /// The LSNs at which the table has 2000 and 2500 rows.
     two: String,
     more: String,
-    /// The transaction that brings it to 2000.
+    /// The transaction that brings the table to 2000 rows.
     pub(crate) xid: String,
-    /// A time at which it has 2500.
+    /// A time at which the table has 2500 rows.
     pub(crate) at: String,
 }
 
@@ -51,12 +52,13 @@ impl Shop {
         sql::query(address, &format!("SELECT pg_create_restore_point('{SALE}')")).await?;
         sql::query(address, &add(2001, 2500)).await?;
         let more = sql::value(address, here).await?;
-        // Targets have milliseconds: nothing is committed around this one.
+        // Time targets have millisecond resolution, so keep commits away from this one.
         sql::query(address, "SELECT pg_sleep(0.05)").await?;
         let at = sql::value(address, "SELECT now()::timestamptz(3)").await?;
         sql::query(address, "SELECT pg_sleep(0.05)").await?;
         archived_up_to_now(&cluster, &primary).await?;
-        // At a time the server stops within the transaction that comes next, whose locks are taken already: not this table's.
+        // With a time target, recovery stops inside the next transaction, after it has taken its locks. That
+        // transaction must therefore not lock this table.
         sql::query(address, "CREATE TABLE later AS SELECT 1 AS one").await?;
         sql::query(address, "DROP TABLE goods").await?;
         Ok(Shop {
@@ -83,7 +85,7 @@ impl Shop {
         logs.join("\n")
     }
 
-    /// The restored server can be read and has these rows, and no server takes writes.
+    /// Checks that the restored server is readable and has these rows, and that no server accepts writes.
     pub(crate) async fn shows(&self, node: &str, content: &str) -> Result<()> {
         let address = self.cluster.node(node).pg_address()?;
         let read = wait_until("the restored server shows its rows", RECOVERY, || async {
@@ -129,7 +131,7 @@ impl Shop {
     }
 
     async fn raft_leader(&self) -> Result<String> {
-        wait_until("somebody leads", RECOVERY, || async {
+        wait_until("there is a Raft leader", RECOVERY, || async {
             let shown: Value =
                 serde_json::from_str(&self.cluster.pgctl_ok(&["status", "-o", "json"]).await?)?;
             let leader = shown["raft_leader"].as_str().filter(|name| !name.is_empty());
@@ -183,7 +185,7 @@ async fn the_cluster_goes_back_forward_and_back_and_stays_where_it_is_committed(
     shop.shows(&node, TWO).await?;
     shop.restore(&["--step", "--to-lsn", &more]).await?;
     shop.shows(&node, MORE).await?;
-    // Back again, with every agent killed on the way: those of the node and of the Raft leader while it is restored.
+    // Step back again, killing the agents of the restoring node and of the Raft leader during the restore.
     let leader = shop.raft_leader().await?;
     let mut step = shop
         .cluster
@@ -201,7 +203,7 @@ async fn the_cluster_goes_back_forward_and_back_and_stays_where_it_is_committed(
         shop.kill_agent(&leader).await?;
     }
     shop.inspecting().await?;
-    // It may have lost sight of the agents; the restore has not.
+    // The command may have lost its connection to the agents, so ignore its exit status.
     step.wait()?;
     shop.shows(&node, TWO).await?;
     let names: Vec<String> = shop.cluster.names();
@@ -230,13 +232,13 @@ async fn the_cluster_goes_back_forward_and_back_and_stays_where_it_is_committed(
         let told = events(&shop.cluster, kind).await?;
         ensure!(!told.is_empty(), "no event {kind}");
     }
-    // The archive goes on without a hole, and so does the cluster.
+    // After the commit, the archive has no gap and the cluster can fail over.
     let address = shop.cluster.node(&primary).pg_address()?;
     sql::query(address, "INSERT INTO goods VALUES (5)").await?;
     archived_up_to_now(&shop.cluster, &primary)
         .await
         .with_context(|| shop.logs())?;
-    wait_until("the ordered backup is complete", RECOVERY, || async {
+    wait_until("the requested backup is complete", RECOVERY, || async {
         let told = events(&shop.cluster, "backup-complete").await?;
         ensure!(!told.is_empty(), "it is not");
         Ok(())
@@ -254,7 +256,7 @@ async fn the_cluster_goes_back_forward_and_back_and_stays_where_it_is_committed(
 }
 
 impl Shop {
-    /// Gives the restore up: what was there before is there on every node.
+    /// Aborts the restore, and checks that every node has the original data.
     pub(crate) async fn abort(&self) -> Result<()> {
         self.cluster
             .pgctl_ok(&["restore", "--abort", "--yes"])
@@ -275,7 +277,7 @@ impl Shop {
         Ok(())
     }
 
-    /// The primary's node dies; who takes over.
+    /// Powers off the primary and returns the new one.
     async fn fail_over(&mut self, primary: &str) -> Result<String> {
         self.cluster.node_mut(primary).power_off()?;
         wait_until("another node takes over", RECOVERY, || async {
@@ -294,17 +296,17 @@ impl Shop {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_restore_to_before_a_failover_another_node_can_take_over() -> Result<()> {
-    // So much that what is written after the restore still comes before the failover in the WAL.
+    // Write enough segments that the WAL after the restore stays below the LSN of the earlier failover.
     go_back_before_a_failover("before", 4).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_moments_of_a_lost_primary_can_be_restored_on_its_timeline() -> Result<()> {
-    // It has not archived the segment in which it died.
+    // The lost primary did not archive its last segment.
     go_back_before_a_failover("lastly", 0).await
 }
 
-/// So many segments are written after the target, and before the failover.
+/// Restores to a time before a failover. `segments` WAL segments are written between the target and the failover.
 async fn go_back_before_a_failover(name: &str, segments: u32) -> Result<()> {
     let lab = Lab::new()?;
     let repository = place(&lab)?;
@@ -439,7 +441,7 @@ async fn a_table_comes_out_of_a_copy_and_a_copy_does_not_archive_into_its_source
         .collect();
     ensure!(left.is_empty(), "{left:?}");
 
-    // A cluster of its own on a copy, under the same name and with the same repository.
+    // Start a separate cluster on a restored copy, with the same name and repository.
     rescue.restore(&["--to-lsn", &shop.more])?;
     rescue.start().await?;
     let over = ["--delta", "--to-lsn", &shop.two];
@@ -447,7 +449,7 @@ async fn a_table_comes_out_of_a_copy_and_a_copy_does_not_archive_into_its_source
     let into = rescue.into.display().to_string();
     let stop = ["-D", &into, "-m", "fast", "-w", "stop"];
     rescue.run(&rescue.bin_dir.join("pg_ctl"), &stop)?;
-    // Over what that one has left, its own timeline included.
+    // Restore over the files of that copy, which has its own timeline by now.
     rescue.restore(&over)?;
     rescue.start().await?;
     wait_until("the copy is recovered", RECOVERY, || async {

@@ -1,4 +1,4 @@
-//! A restore of the whole cluster to each kind of target, told apart by what is there then.
+//! Tests in-place restores with each kind of recovery target.
 
 use crate::archive::place;
 use crate::in_place::{MORE, ONE, SALE, Shop, TWO};
@@ -20,7 +20,7 @@ async fn every_kind_of_target_is_reached_and_one_that_is_nowhere_is_told() -> Re
         (&["--to-xid", &shop.xid], TWO),
         (&["--to-xid", &shop.xid, "--exclusive"], ONE),
         (&["--to-time", &shop.at], MORE),
-        // Back, from what was reached by another kind of target.
+        // Step backward from a target of another kind.
         (&["--to-name", SALE], TWO),
         (&["--to-immediate"], ONE),
     ];
@@ -31,13 +31,13 @@ async fn every_kind_of_target_is_reached_and_one_that_is_nowhere_is_told() -> Re
             .await
             .with_context(|| format!("{target:?}"))?;
     }
-    // A restore point that there is not: the server would wait for it for ever.
+    // The restore point does not exist, and the server would wait for it forever.
     let mut step = shop
         .cluster
         .pgctl_command()?
         .args(["restore", "--step", "--to-name", "never made"])
         .spawn()?;
-    let told = wait_until("it is told that the target is nowhere", RECOVERY, || async {
+    let told = wait_until("the unreachable target is reported", RECOVERY, || async {
         let shown = shop.restore(&["--status"]).await?;
         let trouble = shown["trouble"].as_str().unwrap_or_default();
         ensure!(

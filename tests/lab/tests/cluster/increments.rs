@@ -1,4 +1,4 @@
-//! A chain of backups of a real server: increments, what is verified of them, what expires, and what comes back.
+//! Tests chains of incremental backups of a real server: verification, expiration and restore.
 
 use crate::archive::{Rescue, archived_up_to_now, place};
 use crate::orders::events;
@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;
 
-/// Each waits for its minute.
+/// Each scheduled backup waits for the next full minute.
 const SCHEDULED_WITHIN: Duration = Duration::from_secs(600);
 
 struct Chain {
@@ -25,14 +25,14 @@ impl Chain {
         Ok(backup)
     }
 
-    /// A command that reads the repository, with its answer.
+    /// Runs a command that accesses the repository directly, and returns its JSON output.
     async fn read(&self, arguments: &[&str]) -> Result<Value> {
         let all = [arguments, &["--config", &self.config, "-o", "json"]].concat();
         Ok(serde_json::from_str(&self.cluster.pgctl_ok(&all).await?)?)
     }
 }
 
-/// All rows of all tables that the test makes.
+/// A digest of all tables that the test creates.
 const CONTENT: &str =
     "SELECT (SELECT count(*) || ' ' || sum(id) || ' ' || md5(string_agg(t, ',' ORDER BY id)) FROM goods)
     || ' ' || coalesce(to_regclass('dropped')::text, '-') || ' ' || (SELECT count(*) FROM made_later)
@@ -61,10 +61,10 @@ async fn a_chain_of_increments_comes_back_as_one_and_expires_as_one() -> Result<
     ] {
         sql::query(address, statement).await?;
     }
-    // Without one before, the first is a full one.
+    // Without a previous backup, an incremental backup becomes a full one.
     let full = chain.backup(&["--incremental"]).await?;
     ensure!(full["parent"] == "", "{full}");
-    // Nothing at all has happened since: a standby has made no restartpoint by itself.
+    // Nothing has changed since, so a standby has not made a new restartpoint on its own.
     let idle = chain.backup(&["--incremental"]).await?;
     for statement in [
         "UPDATE goods SET t = 'changed' WHERE id % 100 = 0",
@@ -86,7 +86,7 @@ async fn a_chain_of_increments_comes_back_as_one_and_expires_as_one() -> Result<
     let content = sql::value(address, CONTENT).await?;
     archived_up_to_now(&chain.cluster, &primary).await?;
 
-    // What is there is what was written, down to the checksums of pages.
+    // Verify all backups, including page checksums.
     let verified_all = chain.read(&["backup", "verify"]).await?;
     let found = &verified_all[0];
     ensure!(found["findings"].as_array().is_some_and(Vec::is_empty), "{found}");
@@ -107,12 +107,12 @@ async fn a_chain_of_increments_comes_back_as_one_and_expires_as_one() -> Result<
     })
     .await;
     same.with_context(|| rescue.said())?;
-    // Through the index, and through the table.
+    // The index must be usable too.
     let by_index = "SET enable_seqscan = off; SELECT count(*) FROM goods WHERE t = 'changed'";
     sql::query(rescue.address, by_index).await?;
     rescue.stop()?;
 
-    // The server's own judgement of the files, as they came out and before anything was recovered.
+    // Check the restored files with `pg_verifybackup`, before any recovery.
     rescue.restore(&["--backup", &of(&last, "id"), "--to-immediate"])?;
     for name in ["recovery.signal", "pgctl.recovery.json"] {
         std::fs::remove_file(rescue.into.join(name))?;
@@ -120,7 +120,7 @@ async fn a_chain_of_increments_comes_back_as_one_and_expires_as_one() -> Result<
     let judged = verified_but_for_settings(&rescue)?;
     ensure!(judged.is_empty(), "{judged}");
 
-    // Retention takes a chain as one, and a pin on the last increment keeps all of it.
+    // Retention treats a chain as a unit, so a pin on the last incremental backup keeps all of it.
     let again = chain.backup(&[]).await?;
     let preview = chain
         .read(&["backup", "expire", "--preview", "--last", "1"])
@@ -210,7 +210,7 @@ async fn an_incremental_backup_has_the_rows_of_truncated_and_refilled_tables() -
     rescue.stop()
 }
 
-/// What pg_verifybackup finds wrong, other than what a restore writes and leaves out.
+/// Returns the errors of `pg_verifybackup`, except those about files that a restore writes or omits on purpose.
 pub(crate) fn verified_but_for_settings(rescue: &Rescue) -> Result<String> {
     let program = rescue.bin_dir.join("pg_verifybackup");
     let said = match verified(&program, rescue) {
@@ -246,7 +246,7 @@ async fn scheduled_backups_are_increments_with_a_full_one_every_so_often() -> Re
         "backup_full_every=2",
     ];
     cluster.pgctl_ok(&every_minute).await?;
-    // The others wait for their minutes.
+    // Request the first backup immediately. The others follow the schedule.
     cluster.pgctl_ok(&["backup", "create", "--order"]).await?;
     let told = wait_until("three are complete", SCHEDULED_WITHIN, || async {
         let told = events(&cluster, "backup-complete").await?;

@@ -1,4 +1,4 @@
-//! The lab's default cluster matches the installation that the README describes.
+//! Checks that the lab's default cluster matches the installation that the README describes.
 
 use crate::scene::Scene;
 use anyhow::{Context, Result, ensure};
@@ -50,7 +50,7 @@ async fn a_clean_start_and_stop_log_no_warning() -> Result<()> {
     for node in cluster.nodes() {
         let log = std::fs::read_to_string(node.log_path())?;
         ensure!(log.contains(" INFO "), "{log}");
-        // A kernel without nf_tables deserves its warning.
+        // The warning about a kernel without nf_tables is legitimate.
         let unexpected = |line: &&str| {
             (line.contains(" WARN ") || line.contains(" ERROR ")) && !line.contains("kernel lease")
         };

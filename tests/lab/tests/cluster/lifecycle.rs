@@ -1,4 +1,5 @@
-//! The life of one cluster on each supported major version: bootstrap, backup, failover, rewind, rollout and PITR.
+//! Tests one cluster's lifecycle on each supported major version: bootstrap, backup, failover, rewind, rollout and
+//! PITR.
 
 use crate::archive::{Rescue, archived_up_to_now, place};
 use crate::rejoin::{diverge, the_table_is_nowhere};

@@ -1,11 +1,11 @@
-//! Readers of changes go on where they were, whichever node is the primary.
+//! Tests that replication slots and their positions survive a change of primary.
 
 use crate::scene::{RECOVERY, Scene};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, binaries, sql, wait_until};
 use std::time::{Duration, Instant};
 
-/// From this version on the standbys keep logical slots by themselves.
+/// The first major version in which standbys synchronize logical slots natively.
 const KEPT_BY_STANDBYS: u32 = 17;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -44,10 +44,11 @@ async fn a_reader_of_changes_goes_on_after_two_switchovers() -> Result<()> {
                 .last()
                 .context("two nodes")?;
             let begun = Instant::now();
-            // It starts again for a copy of a slot that nobody reads from.
+            // The standby restarts to get its copy of an inactive slot.
             while sql::value(address(standby)?, kept).await.unwrap_or_default() != "1" {
                 ensure!(begun.elapsed() < RECOVERY, "{standby} does not keep the slot");
-                // A copy is kept from the time on that the reader has come past where it began.
+                // A synchronized slot becomes persistent only after the consumer has advanced past the copy's starting
+                // position.
                 sql::query(address(&primary)?, "SELECT pg_log_standby_snapshot()").await?;
                 seen.extend(sql::query(address(&primary)?, read).await?);
                 tokio::time::sleep(Duration::from_millis(300)).await;
@@ -69,7 +70,7 @@ async fn a_reader_of_changes_goes_on_after_two_switchovers() -> Result<()> {
     Ok(())
 }
 
-/// Their standbys keep no logical slots by themselves, or only of those that ask for it.
+/// Older standbys cannot synchronize logical slots, and newer ones do so only for slots with the `failover` option.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_of_changes_goes_on_after_a_failover_whatever_the_version() -> Result<()> {
     for server in binaries::postgres_bin_dirs()? {
@@ -165,7 +166,7 @@ fn address_of(scene: &Scene, node: &str) -> Result<std::net::SocketAddr> {
     scene.cluster.node(node).pg_address()
 }
 
-/// `pg_receivewal`, Barman and others read from a slot that they have made themselves.
+/// `pg_receivewal`, Barman and similar tools create their own physical slots.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_of_wal_from_outside_finds_his_slot_on_the_next_primary() -> Result<()> {
     let lab = Lab::new()?;
@@ -195,7 +196,7 @@ async fn a_reader_of_wal_from_outside_finds_his_slot_on_the_next_primary() -> Re
     cluster.pgctl_ok(&["switchover", "--yes"]).await?;
     let second = cluster.wait_all_in_sync(RECOVERY).await?;
     ensure!(second != first && sql::value(on(&second)?, begins).await? != "none");
-    // It goes everywhere when its reader gives it up, also where he had made it.
+    // Dropping the slot removes it from every node, including the one where it was created.
     sql::query(on(&second)?, "SELECT pg_drop_replication_slot('barman')").await?;
     for node in cluster.data_nodes() {
         let address = node.pg_address()?;

@@ -1,4 +1,4 @@
-//! A node comes back under its name, and not with what it had acknowledged.
+//! Tests nodes that return under the same name, but without the data that they acknowledged.
 
 use crate::scene::{RECOVERY, Scene};
 use anyhow::{Result, ensure};
@@ -28,7 +28,7 @@ async fn a_standby_with_an_older_copy_of_its_data_does_not_take_over() -> Result
     std::fs::remove_dir_all(&data)?;
     std::fs::rename(&older, &data)?;
     scene.cluster.node_mut(&standby).start().await?;
-    wait_until("the gate is shut for what the primary has", RECOVERY, || async {
+    wait_until("the promotion gate blocks the outdated standby", RECOVERY, || async {
         let said = scene.cluster.pgctl_ok(&["explain", "--shut"]).await?;
         let gate = said
             .lines()

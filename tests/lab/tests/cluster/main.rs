@@ -1,5 +1,7 @@
-//! Whole clusters of real agents and real servers, under load, with one thing going wrong at a time. Each test ends with
-//! the same check: all nodes back in sync, no acknowledged row lost, never two writers.
+//! End-to-end tests of real clusters under load, with one fault at a time.
+//!
+//! Most tests finish with the same check: all nodes are in sync again, no acknowledged row is lost, and there were
+//! never two writers.
 
 mod access;
 mod agents;

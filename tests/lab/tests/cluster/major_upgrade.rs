@@ -1,4 +1,4 @@
-//! Another major version, under clients that write: there, back, there again, and the old one is let go.
+//! Tests a major upgrade under write load: cutover, rollback, a second cutover, and removal of the old cluster.
 
 use crate::scene::{RECOVERY, Scene};
 use crate::upgrade_rig::{
@@ -11,7 +11,7 @@ use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::path::Path;
 
-/// Things that logical replication does not carry by itself, or not as they are.
+/// Objects that logical replication does not copy, or does not copy unchanged.
 const SCHEMA: &str = "
 CREATE ROLE app LOGIN;
 CREATE SCHEMA shop AUTHORIZATION app;
@@ -32,14 +32,15 @@ ALTER ROLE app SET work_mem = '7MB';
 ALTER TABLE lab_writes REPLICA IDENTITY FULL;
 ";
 
-/// Makes `shop.jobs` the table of an extension, which people fill, such as `pg_cron` has one. Nobody replicates it any more.
+/// Turns `shop.jobs` into an extension configuration table with user data, like that of `pg_cron`. Such a table is not
+/// replicated.
 const FOR_AN_EXTENSION: &str = "SET application_name = 'pgctl-upgrade';
 ALTER PUBLICATION pgctl_upgrade DROP TABLE shop.jobs;
 ALTER EXTENSION plpgsql ADD TABLE shop.jobs;
 UPDATE pg_extension SET extconfig = ARRAY['shop.jobs'::regclass::oid], extcondition = ARRAY['WHERE id > 1'] WHERE extname = 'plpgsql';
 INSERT INTO shop.jobs VALUES (3, 'hourly');";
 
-/// What both sides must have in common.
+/// A digest that must be equal in both clusters.
 const CONTENT: &str =
     "SELECT (SELECT count(*) || md5(string_agg(o::text, ',' ORDER BY id)) FROM shop.orders o)
     || (SELECT count(*) FROM shop.parts) || (SELECT last_value FROM shop.unowned)
@@ -68,12 +69,12 @@ async fn clients_go_to_the_new_version_and_back_and_nothing_is_lost() -> Result<
     start(&scene, new, &[]).await?;
     until_phase(&scene, "following").await?;
 
-    // The old writer knows the old servers alone.
+    // The first writer has only the old servers' addresses.
     let before = clients_know(&mut scene, &[olds.clone(), news.clone()].concat()).await?;
     let frozen = sql::query(first, "CREATE TABLE shop.late (x int)").await;
     ensure!(
         frozen.is_err(),
-        "the schema was changed while it is being carried over"
+        "the schema was changed during the upgrade"
     );
     sql::query(first, "CREATE TEMP TABLE passing (x int)").await?;
 
@@ -139,7 +140,7 @@ async fn clients_go_to_the_new_version_and_back_and_nothing_is_lost() -> Result<
     let history = writer.stop().await;
     for history in [&before, &history] {
         let verdict = verify(last, history).await?;
-        // What the other writer has sent is there as well.
+        // The table also has the other writer's rows, so `never_sent` is not checked.
         let whole = verdict.lost.is_empty() && verdict.duplicates.is_empty();
         ensure!(
             whole,
@@ -158,7 +159,7 @@ async fn clients_go_to_the_new_version_and_back_and_nothing_is_lost() -> Result<
     Ok(())
 }
 
-/// Each node removes what it has made for the new cluster, and nothing else.
+/// Aborts the upgrade, and checks that each node removes the new cluster's files and nothing else.
 async fn given_up_nothing_is_left(scene: &Scene, to: &str) -> Result<()> {
     let mut places = Vec::new();
     for node in scene.cluster.data_nodes() {
@@ -187,17 +188,17 @@ async fn given_up_nothing_is_left(scene: &Scene, to: &str) -> Result<()> {
     .with_context(|| logs(scene))
 }
 
-/// Somebody who reads changes of rows, as Debezium does.
+/// A logical replication consumer, standing in for a tool such as Debezium.
 struct Reader {
     program: lab::Program,
     file: std::path::PathBuf,
-    /// The rows that were there before.
+    /// The rows that existed before the slot was created.
     before: HashSet<String>,
 }
 
 const NO_READER: &str =
     "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = 'reader'";
-/// As `test_decoding` writes them.
+/// Selects the rows in the output format of `test_decoding`.
 const ROWS: &str = "SELECT format('client[integer]:%s seq[bigint]:%s\n', client, seq) FROM lab_writes";
 
 async fn rows(server: SocketAddr) -> Result<HashSet<String>> {
@@ -209,7 +210,7 @@ impl Reader {
     async fn start(scene: &Scene, programs: &Path, primary: SocketAddr) -> Result<Reader> {
         let make = "SELECT pg_create_logical_replication_slot('reader', 'test_decoding')";
         sql::query(primary, make).await?;
-        // Those that were committed between the two are read, and not asked for.
+        // Rows committed between these two queries are decoded too, but are not required.
         let before = rows(primary).await?;
         let lab = scene.cluster.lab();
         let host = scene.cluster.node(&scene.first).host();
@@ -246,10 +247,11 @@ impl Reader {
         })
     }
 
-    /// It is sent away, and goes on with the slot of the same name on the other side.
+    /// Checks that the consumer is disconnected at the cutover, and that the slot with the same name in the new cluster
+    /// has all remaining changes.
     async fn has_missed_nothing(mut self, scene: &Scene, primary: SocketAddr) -> Result<()> {
         let ended = tokio::time::timeout(RECOVERY, self.program.wait()).await;
-        ended.context("the reader of changes was left on the old side")??;
+        ended.context("the logical consumer is still connected to the old cluster")??;
         let there = rows(primary).await?;
         let changes = "SELECT data FROM pg_logical_slot_get_changes('reader', NULL, NULL)";
         let mut seen = std::fs::read_to_string(&self.file)?;
@@ -274,8 +276,8 @@ impl Reader {
     }
 }
 
-/// The machine of both primaries dies. What the new cluster had received last may be what the next old primary lacks, and it would miss
-/// what that one writes in its place.
+/// Powers off the machine that runs both primaries, and waits until the data has been copied again. The new cluster may
+/// have received changes that the old cluster's next primary lacks, and would miss the changes that replace them.
 async fn both_fail_over_and_the_copy_begins_anew(
     scene: &mut Scene,
     olds: &[SocketAddr],
@@ -336,8 +338,8 @@ fn subscription_is_synchronous(scene: &Scene, old: SocketAddr) -> Result<bool> {
     )? == "on")
 }
 
-/// How often a row was acknowledged by the other side than the one that was sent before it. What is sent to a side after clients have
-/// left it must not be acknowledged there.
+/// Counts how often consecutive writes, in order of sending, were acknowledged by different clusters. A cluster must
+/// not acknowledge writes that were sent after clients left it.
 fn changes_of_side(history: &History, olds: &[SocketAddr]) -> usize {
     let mut acks: Vec<_> = history.acks.iter().collect();
     acks.sort_by_key(|ack| ack.sent);

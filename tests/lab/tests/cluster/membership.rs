@@ -1,4 +1,4 @@
-//! Nodes come and go for good.
+//! Tests adding, removing and replacing members.
 
 use crate::orders::{events, member, refused};
 use crate::scene::{self, RECOVERY, Scene};
@@ -12,9 +12,9 @@ async fn a_fourth_node_is_added_streams_and_is_removed_again() -> Result<()> {
     let mut scene = Scene::start(&lab, "member", |cluster| cluster).await?;
     let mut fourth = scene.cluster.spare("n4")?;
     let peer = fourth.peer_address().to_string();
-    // An agent that nobody has announced is let in by nobody, and is told what to do.
+    // An agent that has not been added is rejected, and logs the command that adds it.
     fourth.start().await?;
-    wait_until("the stranger is told how to get in", RECOVERY, || async {
+    wait_until("the unknown agent logs how to join", RECOVERY, || async {
         let said = fourth.log_tail(20);
         ensure!(said.contains("pgctl member add n4"), "{said}");
         Ok(())
@@ -62,7 +62,7 @@ async fn a_fourth_node_is_added_streams_and_is_removed_again() -> Result<()> {
         &["synchronous set", "next: ", "member maintenance n4 on"],
     )
     .await?;
-    // What the refusal says to do is enough.
+    // Following the error's hint is sufficient.
     scene
         .cluster
         .pgctl_ok(&["member", "maintenance", "n4", "on"])
@@ -76,7 +76,7 @@ async fn a_fourth_node_is_added_streams_and_is_removed_again() -> Result<()> {
         "n4 is still a member"
     );
     scene.cluster.node_mut("n4").power_off()?;
-    // Nothing of it is left on the primary, where a slot without a reader would keep WAL.
+    // The node's slot must be dropped on the primary, or it would retain WAL.
     wait_until("the slot of n4 is gone", RECOVERY, || async {
         let slots = scene
             .cluster
@@ -103,7 +103,7 @@ async fn a_node_that_lost_everything_comes_back_as_a_new_one_and_a_second_of_its
         let shown = member(cluster, &wiped).await?.context("it is a member")?;
         shown["id"].as_u64().context("a number")
     };
-    // Twice: what it brought the first time must not stand for the second.
+    // Repeat, to check that the first join request is not mistaken for the second.
     for time in 1..=2 {
         let before = number(&scene.cluster).await?;
         scene.cluster.node_mut(&wiped).power_off()?;
@@ -112,7 +112,7 @@ async fn a_node_that_lost_everything_comes_back_as_a_new_one_and_a_second_of_its
         scene.cluster.node_mut(&wiped).start().await?;
         scene.cluster.wait_all_in_sync(RECOVERY).await?;
         let after = number(&scene.cluster).await?;
-        // A voter that has forgotten its votes must not vote again under its old number.
+        // A voter that has lost its votes must not vote again under its old ID.
         ensure!(after > before, "node {before} came back as node {after}");
         let replaced = events(&scene.cluster, "member-removed").await?.len();
         ensure!(
@@ -126,7 +126,7 @@ async fn a_node_that_lost_everything_comes_back_as_a_new_one_and_a_second_of_its
     impostor.config.node.name.clone_from(&wiped);
     impostor.start().await?;
     wait_until(
-        "the second agent is told that its name is taken",
+        "the second agent logs that its name is taken",
         RECOVERY,
         || async {
             let said = impostor.log_tail(20);
@@ -153,12 +153,12 @@ async fn a_node_that_lost_everything_comes_back_as_a_new_one_and_a_second_of_its
     Ok(())
 }
 
-/// docs/operations.md, "The majority is lost for good".
+/// Follows the procedure in `docs/operations.md` for the permanent loss of the majority.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_node_founds_a_cluster_of_its_own_with_its_data_and_takes_others_in() -> Result<()> {
     let lab = Lab::new()?;
     let mut scene = Scene::start(&lab, "last", |cluster| cluster.timing("lan-fast")).await?;
-    // Each commit on every node, so that none is lost with the others.
+    // Replicate each commit to every node, so that the survivor has all of them.
     let everywhere = ["config", "set", "sync_standbys=2"];
     scene.cluster.pgctl_ok(&everywhere).await?;
     scene.cluster.wait_all_in_sync(RECOVERY).await?;

@@ -1,4 +1,4 @@
-//! Programs around the cluster: a pooler whose clients see no error, the operator's own, and those that `pgctl generate` writes for.
+//! Tests the integrations: PgBouncer during a switchover, hooks, the status page, and the files from `pgctl generate`.
 
 use crate::scene::{RECOVERY, Scene};
 use anyhow::{Context, Result, ensure};
@@ -58,7 +58,7 @@ async fn clients_of_a_pooler_see_no_error_in_a_switchover() -> Result<()> {
     Ok(())
 }
 
-/// A program that keeps what it is told.
+/// Returns a `[hooks]` section whose program appends each event to the file `told`.
 fn hooks(folder: &Path, told: &Path) -> Result<toml::Table> {
     let program = folder.join("hook.sh");
     std::fs::write(&program, "#!/bin/sh\n(cat; echo) >> \"$1\"\n")?;
@@ -72,8 +72,8 @@ fn hooks(folder: &Path, told: &Path) -> Result<toml::Table> {
 }
 
 async fn hooks_were_told_in_order(scene: &Scene, told: &Path) -> Result<()> {
-    // The first primary, and two switchovers.
-    let text = wait_until("every program has been told", RECOVERY, || async {
+    // Expect the events of the first promotion and of two switchovers.
+    let text = wait_until("all hooks have run", RECOVERY, || async {
         let text = std::fs::read_to_string(told)?;
         ensure!(text.lines().count() >= 10, "{text}");
         Ok(text)
@@ -88,12 +88,12 @@ async fn hooks_were_told_in_order(scene: &Scene, told: &Path) -> Result<()> {
             .iter()
             .enumerate()
             .all(|(at, event)| *event == order[at % order.len()]);
-        ensure!(in_order, "{name} was told {own:?}");
+        ensure!(in_order, "{name} received the events {own:?}");
     }
     Ok(())
 }
 
-/// keepalived refuses the loopback interface.
+/// Returns an interface other than loopback, which keepalived rejects.
 fn a_real_interface() -> Result<String> {
     let mut names: Vec<String> = std::fs::read_dir("/sys/class/net")?
         .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
@@ -126,7 +126,7 @@ async fn generated_files_are_valid(scene: &Scene) -> Result<()> {
         .arg(&file)
         .status()?;
     let said = std::fs::read_to_string(&complaints)?;
-    // Debian 12's 2.2.7 ends its own check with SIGTERM where the file names a script_user.
+    // keepalived 2.2.7 (Debian 12) terminates its own check with `SIGTERM` if the file sets `script_user`.
     let ended_itself = checked.signal() == Some(Signal::SIGTERM as i32);
     ensure!(
         said.is_empty() && (checked.success() || ended_itself),
@@ -135,7 +135,7 @@ async fn generated_files_are_valid(scene: &Scene) -> Result<()> {
     Ok(())
 }
 
-/// By the word of Prometheus' own tool.
+/// Validates the generated Prometheus files with `promtool`.
 async fn what_monitoring_reads_is_valid(scene: &Scene) -> Result<()> {
     for (what, kind) in [("alerts", "rules"), ("prometheus", "config")] {
         let text = scene.cluster.pgctl_ok(&["generate", what]).await?;
@@ -150,7 +150,7 @@ async fn what_monitoring_reads_is_valid(scene: &Scene) -> Result<()> {
     Ok(())
 }
 
-/// The status page as a browser has it once its script has run.
+/// Renders the status page in a headless browser, so that its script runs.
 fn a_browser_shows_the_cluster(scene: &Scene) -> Result<()> {
     const BROWSER: &str = "chromium-headless-shell";
     let node = scene.cluster.node(&scene.first);
@@ -197,7 +197,7 @@ fn a_browser_shows_the_cluster(scene: &Scene) -> Result<()> {
     Ok(())
 }
 
-/// Clients that give up at the first error.
+/// Clients that write through a pooler and fail on the first error.
 pub struct Clients {
     written: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
@@ -237,7 +237,7 @@ impl Clients {
         Ok(Clients { tasks, ..clients })
     }
 
-    /// How many rows they have written by now.
+    /// Returns the number of rows written so far.
     pub fn written(&self) -> u64 {
         self.written.load(Ordering::SeqCst)
     }

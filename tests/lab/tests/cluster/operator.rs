@@ -1,4 +1,4 @@
-//! An operator's ordinary week on one cluster: settings of the servers, what nodes are for, copies, pauses.
+//! Tests routine operations on one cluster: configuration changes, restarts, member tags, reinitialization and pauses.
 
 use crate::scene::{RECOVERY, Scene};
 use anyhow::{Result, ensure};
@@ -21,7 +21,7 @@ async fn an_operators_week() -> Result<()> {
     Ok(())
 }
 
-/// What `SHOW` says on every data node.
+/// Returns the result of `SHOW` on every data node.
 async fn shown(scene: &Scene, setting: &str) -> Result<Vec<String>> {
     let mut values = Vec::new();
     for node in scene.cluster.data_nodes() {
@@ -75,7 +75,7 @@ async fn settings_reach_every_server(scene: &Scene) -> Result<()> {
 async fn what_waits_for_a_restart_gets_it(scene: &Scene) -> Result<()> {
     let cluster = &scene.cluster;
     let nodes = cluster.data_nodes().count();
-    // A standby needs as many as its primary: the order is the product's affair.
+    // A standby needs at least its primary's value, so pgctl must choose the restart order.
     let set = ["config", "set", "postgres.max_prepared_transactions=7"];
     cluster.pgctl_ok(&set).await?;
     let list = cluster.pgctl_ok(&["list"]).await?;
@@ -89,7 +89,7 @@ async fn what_waits_for_a_restart_gets_it(scene: &Scene) -> Result<()> {
     let again = cluster.pgctl_ok(&["restart", "--pending", "--yes"]).await?;
     ensure!(again.contains("no restart is pending"), "{again}");
 
-    // A standby must not have less than its primary had: this one goes first, and stays the primary.
+    // When the value is lowered, the primary must restart first. It stays the primary.
     let primary = cluster.wait_all_in_sync(RECOVERY).await?;
     cluster
         .pgctl_ok(&["config", "unset", "postgres.max_prepared_transactions"])
@@ -109,7 +109,7 @@ async fn what_waits_for_a_restart_gets_it(scene: &Scene) -> Result<()> {
     let after = cluster.wait_all_in_sync(RECOVERY).await?;
     ensure!(after == primary, "{after} took over from {primary}");
 
-    // The primary alone: the others are told that they could follow.
+    // After a restart of only the primary, the standbys must report a pending restart.
     cluster
         .pgctl_ok(&["config", "set", "postgres.max_prepared_transactions=9"])
         .await?;
@@ -141,7 +141,7 @@ async fn a_server_that_does_not_start_with_its_settings_gets_the_old_ones(scene:
         .into_iter()
         .find(|name| *name != primary)
         .unwrap_or_default();
-    // PostgreSQL takes the value, and finds only when it starts that the machine has none.
+    // PostgreSQL accepts the value, but fails at startup because the machine has no huge pages.
     let set = ["config", "set", "postgres.huge_pages=on"];
     cluster.pgctl_ok(&set).await?;
     let list = cluster.pgctl_ok(&["list"]).await?;
@@ -172,7 +172,7 @@ async fn nodes_do_what_they_are_for(scene: &Scene) -> Result<()> {
         .await?;
     wait_until("it streams from the other standby", RECOVERY, || async {
         let topology = cluster.pgctl_ok(&["topology"]).await?;
-        // The first line is the cluster's.
+        // Skip the first line, which describes the cluster.
         let depth = |name: &str| topology.lines().skip(1).find_map(|line| line.find(name));
         ensure!(depth(far) > depth(near), "{topology}");
         let status = cluster.pgctl_ok(&["list"]).await?;
@@ -181,14 +181,14 @@ async fn nodes_do_what_they_are_for(scene: &Scene) -> Result<()> {
         Ok(())
     })
     .await?;
-    // Late by design, and well.
+    // A delayed standby lags on purpose and is still healthy.
     cluster.pgctl_ok(&["member", "tag", far, "delay=1h"]).await?;
     let delay = lab::sql::value(cluster.node(far).pg_address()?, "SHOW recovery_min_apply_delay");
     ensure!(delay.await? == "1h", "not yet");
     let refused = cluster
         .pgctl(&["member", "tag", near, &format!("replicatefrom={far}")])
         .await?;
-    ensure!(!refused.status.success(), "a circle was accepted");
+    ensure!(!refused.status.success(), "a replication cycle was accepted");
     let mut unset = vec!["member", "tag", far];
     for name in ["replicatefrom", "noloadbalance", "nosync", "delay"] {
         unset.extend(["--unset", name]);
@@ -201,7 +201,7 @@ async fn a_standby_is_copied_anew(scene: &Scene) -> Result<()> {
     let cluster = &scene.cluster;
     let primary = cluster.wait_all_in_sync(RECOVERY).await?;
     let refused = cluster.pgctl(&["reinit", &primary, "--yes"]).await?;
-    ensure!(!refused.status.success(), "the primary's data were given up");
+    ensure!(!refused.status.success(), "the primary was reinitialized");
     let node = cluster.data_nodes().find(|node| node.name() != primary);
     let Some(node) = node else { return Ok(()) };
     let before = std::fs::metadata(node.data_dir()?)?;

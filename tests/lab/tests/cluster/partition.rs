@@ -1,4 +1,4 @@
-//! The network breaks. Needs root, for network namespaces; says so and passes where it cannot have them.
+//! Tests network partitions. They need root for network namespaces, and are skipped without it.
 
 use crate::scene::{RECOVERY, Scene};
 use anyhow::{Context, Result, ensure};
@@ -14,7 +14,7 @@ pub fn lab_with_network() -> Option<Lab> {
     }
 }
 
-/// Waits until `old` serves no clients any more and another node does.
+/// Waits until a node other than `old` is the only primary.
 async fn moved_away(scene: &Scene, old: &str) -> Result<()> {
     wait_until("another node is primary", RECOVERY, || async {
         let primary = scene.cluster.primary().await?;
@@ -115,7 +115,7 @@ async fn clients_that_stay_with_the_cut_off_primary_get_their_last_answer_before
         lab::forbid_retry(&message);
         anyhow::bail!(message);
     }
-    // The rows of both are there: what was acknowledged by the old one, the new one has.
+    // The new primary must have the rows of both writers, including those that the old primary acknowledged.
     let mut all = others;
     all.acks.extend(loyal.acks);
     all.unknown.extend(loyal.unknown);

@@ -1,4 +1,4 @@
-//! Another major version by `pg_upgrade`, while clients wait: there, back, there again.
+//! Tests major upgrades that use `pg_upgrade`, including rollback and a second cutover.
 
 use crate::scene::{RECOVERY, Scene};
 use crate::upgrade_rig::{
@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// What logical replication does not carry, and what people have set.
+/// Objects that logical replication would not copy.
 const CONTENT: &str = "
 CREATE ROLE app LOGIN;
 CREATE TABLE without_a_key (x int);
@@ -61,7 +61,7 @@ async fn clients_wait_for_pg_upgrade_and_can_go_back() -> Result<()> {
         seen[0][0].as_deref() == Some("100 100 a large object 7MB"),
         "{seen:?}"
     );
-    // Nothing that was acknowledged by then is only on the new version.
+    // Every row acknowledged so far must be present in the new version.
     let kept = std::mem::replace(&mut scene.writer, clients_of(&all, 200))
         .stop()
         .await;
@@ -92,7 +92,7 @@ async fn clients_wait_for_pg_upgrade_and_can_go_back() -> Result<()> {
     ensure!(verdict.lost.is_empty(), "{verdict:?}");
     let writer = clients_of(&all, 300);
     drop(std::mem::replace(&mut scene.writer, writer).stop().await);
-    // The node whose files both versions had shared is copied anew.
+    // The node whose files were shared by both versions is reinitialized.
     follows(third).await.with_context(|| logs(&scene))?;
 
     let again = || start(&scene, new, &["--pg-upgrade"]);
@@ -122,7 +122,8 @@ async fn clients_wait_for_pg_upgrade_and_can_go_back() -> Result<()> {
     Ok(())
 }
 
-/// Whoever comes after it finds neither server up and the files half way: the old version serves again.
+/// Kills the agent while `pg_upgrade` is running. The restarted agent finds both servers down and the conversion
+/// incomplete, and must restart the old version.
 async fn an_agent_that_dies_at_work_costs_a_moment(scene: &mut Scene, olds: &[SocketAddr]) -> Result<()> {
     let primary = scene.cluster.wait_for_primary(RECOVERY).await?;
     let order = ["upgrade", "cutover", "--yes"];
@@ -159,7 +160,7 @@ async fn an_agent_that_dies_at_work_costs_a_moment(scene: &mut Scene, olds: &[So
     until_phase(scene, "ready").await
 }
 
-/// A standby has everything.
+/// Waits until one standby is streaming.
 async fn follows(primary: SocketAddr) -> Result<()> {
     wait_until("a standby follows", RECOVERY, || async {
         let rows = sql::query(
@@ -173,7 +174,7 @@ async fn follows(primary: SocketAddr) -> Result<()> {
     .await
 }
 
-/// Rows with an index that a copy of rows would make anew, and a second database.
+/// A table with an index, which a logical copy would have to rebuild, and an extension.
 const MORE: &str = "
 CREATE TABLE goods (id int PRIMARY KEY, note text);
 INSERT INTO goods SELECT n, 'x' || n FROM generate_series(1, 5000) n;
@@ -189,7 +190,7 @@ async fn files_are_copied_and_replication_goes_on_from_the_exact_point() -> Resu
     let mut scene = Scene::start(&lab, "files", |cluster| {
         before_an_upgrade(cluster, old)
             .parameter("max_prepared_transactions", "5")
-            // As on a slow disk: one worker of replication that waited for it would not keep up with the clients.
+            // Simulate a slow disk. An apply worker that waited for each flush could not keep up with the clients.
             .parameter("commit_delay", "10000")
             .parameter("commit_siblings", "0")
     })
@@ -203,7 +204,7 @@ async fn files_are_copied_and_replication_goes_on_from_the_exact_point() -> Resu
     clients_know(&mut scene, &all).await?;
 
     start(&scene, new, &["--copy-files"]).await?;
-    // Clients write all the time: whatever is not in the copy has to be replicated, and nothing twice.
+    // The clients write continuously. Every change after the copy must be replicated exactly once.
     until_phase(&scene, "following").await?;
     let both = || async { scene.cluster.pgctl_ok(&["upgrade", "compare"]).await };
     let compared = wait_until("both clusters can be compared", RECOVERY, both).await?;
@@ -250,7 +251,7 @@ async fn files_are_copied_and_replication_goes_on_from_the_exact_point() -> Resu
     Ok(())
 }
 
-/// Sorted by ICU, in a database of its own, and an extension that the new version has a newer one of.
+/// A table for a database with an ICU collation, and an extension that has a newer version after the upgrade.
 const SORTED: &str = "
 CREATE TABLE words (word text PRIMARY KEY);
 INSERT INTO words VALUES ('Zebra'), ('Ähre'), ('apfel');
@@ -290,7 +291,7 @@ async fn a_single_server_goes_back_after_copies_and_stays_after_links() -> Resul
     ensure!(format!("{refused:?}").contains(".rehearsal"), "{refused:?}");
     std::fs::remove_file(rehearsal)?;
 
-    // Whether files can be cloned is the file system's to say, before anybody is kept waiting.
+    // Whether the file system supports cloning must be reported before any downtime begins.
     start(&scene, new, &["--pg-upgrade=clone"]).await?;
     wait_until("it is known whether files can be cloned", RECOVERY, || async {
         let status = status(&scene).await?;

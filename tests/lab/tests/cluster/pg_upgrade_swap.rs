@@ -1,4 +1,5 @@
-//! `pg_upgrade` moves the files out of the old data directory: there is no way back to them, and it may fail half way.
+//! Tests `pg_upgrade --swap`, which moves the files out of the old data directory. That cannot be undone, and it can
+//! fail midway.
 
 use crate::scene::{RECOVERY, Scene};
 use crate::upgrade_rig::{
@@ -27,7 +28,7 @@ async fn where_moving_files_fails_a_standby_serves_the_old_version() -> Result<(
     clients_know(&mut scene, &[olds.clone(), news.clone()].concat()).await?;
     let fails = lab.dir().join("pg_upgrade-fails");
     std::fs::write(&fails, "")?;
-    // While there is that file, it does all of its work and says that it failed.
+    // While the marker file exists, `pg_upgrade` does all of its work and then reports failure.
     let says = format!(
         "case \"$*\" in *--check*) exit 0 ;; esac\n[ ! -e {} ]",
         fails.display()
@@ -75,7 +76,7 @@ async fn where_moving_files_fails_a_standby_serves_the_old_version() -> Result<(
     Ok(())
 }
 
-/// Whether the data directory that was set aside there has the files that `pg_upgrade` had moved.
+/// Returns whether the node's set-aside data directory contains the files that `pg_upgrade` moved.
 fn keeps_what_was_moved(scene: &Scene, node: &str) -> Result<bool> {
     let postgres = scene.cluster.node(node).config.postgres.as_ref();
     let data_dir = &postgres.context("a data node")?.data_dir;

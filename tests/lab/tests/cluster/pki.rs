@@ -1,4 +1,4 @@
-//! A cluster whose agents and people have certificates of somebody's own authority, and no secret.
+//! Tests a cluster whose agents and users have certificates from an external CA instead of a cluster secret.
 
 use crate::scene::RECOVERY;
 use anyhow::{Context, Result, ensure};
@@ -25,14 +25,14 @@ impl Authority {
         })
     }
 
-    /// A certificate for that name, and its key.
+    /// Returns a certificate for `name` and its key.
     fn signs(&self, name: &str) -> Result<(String, String)> {
         let key = KeyPair::generate()?;
         let params = CertificateParams::new(vec![name.to_owned()])?;
         Ok((params.signed_by(&key, &self.issuer)?.pem(), key.serialize_pem()))
     }
 
-    /// What somebody gives `pgctl`.
+    /// Writes a user's credential file for `pgctl`, and returns its path.
     fn person(&self, folder: &Path, name: &str) -> Result<PathBuf> {
         let (certificate, key) = self.signs(&format!("{name}.pgctl.internal"))?;
         let file = folder.join(format!("{name}.pem"));

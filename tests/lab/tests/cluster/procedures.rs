@@ -1,4 +1,4 @@
-//! `pgctl procedure` on real clusters, and procedures that must survive an agent's crash.
+//! Tests `pgctl procedure` on real clusters, and procedures that must survive an agent crash.
 
 use crate::archive::{archived_up_to_now, place};
 use crate::rollouts::{OWNER, Stage};

@@ -1,4 +1,5 @@
-//! Ordinary production behavior causes no outage: catalog locks, slow logins, reports, consumers and slow archives.
+//! Tests that ordinary production behavior causes no outage: catalog locks, slow logins, reports, consumers and slow
+//! archives.
 
 use crate::orders::{epoch, events, wait_explained};
 use crate::scene::{RECOVERY, until_value, with_goods};
@@ -11,7 +12,7 @@ use tokio_postgres::{Client, NoTls};
 const COUNT: &str = "SELECT count(*) FROM goods";
 const INSERT: &str = "INSERT INTO goods VALUES (0)";
 
-/// Three nodes with 1,000 rows, on which replay waits for queries indefinitely. n1 is the primary.
+/// Starts three nodes with 1,000 rows, on which replay waits for queries indefinitely. n1 is the primary.
 async fn cluster(lab: &Lab, name: &str) -> Result<Cluster> {
     cluster_with_timing(lab, name, "default").await
 }
@@ -46,7 +47,7 @@ async fn until_true(client: &Client, query: &str) -> Result<()> {
     .await
 }
 
-/// The node whose health check accepts writers, found without a database login.
+/// Waits for a standby whose `/primary` check passes, and returns its name. Needs no database login.
 async fn successor(cluster: &Cluster) -> Result<&'static str> {
     wait_until("a standby is promoted", RECOVERY, || async {
         for name in ["n2", "n3"] {
@@ -137,7 +138,7 @@ async fn a_failover_needs_no_new_login() -> Result<()> {
         until_true(&client, opened).await?;
         clients.insert(name, client);
     }
-    // Only the agents' logins: a standby must still connect to its new primary.
+    // Block only the agents' logins, because a standby must still connect to its new primary.
     let refuse = "SET synchronous_commit = remote_apply; ALTER ROLE postgres NOLOGIN";
     cluster.node("n1").sql(refuse).await?;
     wait_explained(&cluster, "n1", &["server-works"], RECOVERY).await?;
@@ -236,7 +237,7 @@ async fn neither_a_consumer_nor_the_archiver_nor_a_client_blocks_a_switchover() 
         .parameter("archive_command", "sleep 3600")
         .build()?;
     let (_, primary) = with_goods(&mut cluster).await?;
-    // No deadline is to rescue the shutdown.
+    // Use a long deadline, so that it cannot mask a blocked shutdown.
     cluster
         .pgctl_ok(&["config", "set", "switchover_deadline_ms=10min"])
         .await?;

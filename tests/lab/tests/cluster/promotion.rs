@@ -1,4 +1,5 @@
-//! A standby is promoted only with all WAL that it pledged, and an interrupted promotion leaves a node that starts.
+//! Tests that a standby is promoted only with all WAL that it pledged, and that a node can restart after an interrupted
+//! promotion.
 
 use crate::scene::{RECOVERY, Scene, until_value, with_goods};
 use anyhow::{Context, Result, ensure};
@@ -8,7 +9,7 @@ use std::os::unix::fs::FileExt;
 
 const COUNT: &str = "SELECT count(*) FROM goods";
 
-/// Three nodes with 1,000 rows. n1 is the primary, and n2 its preferred successor.
+/// Starts three nodes with 1,000 rows. n1 is the primary, and n2 its preferred successor.
 async fn preferring_n2(lab: &Lab, name: &str) -> Result<Cluster> {
     let builder = Cluster::builder(lab, name).timing("default");
     let mut cluster = builder.parameter("max_standby_streaming_delay", "-1").build()?;
@@ -31,7 +32,7 @@ async fn a_standby_that_cannot_replay_its_wal_is_not_promoted() -> Result<()> {
     let mut cluster = preferring_n2(&lab, "damaged").await?;
     let (primary, standby) = (cluster.node("n1"), cluster.node("n2"));
     standby.sql("SELECT pg_wal_replay_pause()").await?;
-    // More WAL than recovery reads ahead, and then a fresh segment.
+    // Write more WAL than recovery reads ahead, then start a new segment.
     primary
         .sql("CREATE TABLE filler AS SELECT generate_series(1, 30000); SELECT pg_switch_wal()")
         .await?;
@@ -167,7 +168,7 @@ async fn a_logical_consumer_that_was_ahead_of_the_standbys_skips_no_new_commit()
         until_value(cluster.node(name).pg_address()?, SLOTS, "1").await?;
     }
     cluster.wait_all_in_sync(RECOVERY).await?;
-    // Where a consumer would resume that had received a megabyte more than the standbys.
+    // The resume position of a consumer that had received 1 MB more than the standbys.
     let resumes = sql::value(primary, "SELECT pg_current_wal_lsn() + 1000000").await?;
     cluster.node_mut("n1").power_off()?;
     let promoted = cluster.wait_for_primary(RECOVERY).await?;
@@ -186,7 +187,7 @@ async fn a_promotion_names_the_slots_that_it_loses() -> Result<()> {
         .parameter("wal_level", "logical")
         .build()?;
     let (_, primary) = with_goods(&mut cluster).await?;
-    // A pause keeps the standbys from restarting for their copies.
+    // A pause keeps the standbys from restarting to get their copies of the slot.
     cluster.pgctl_ok(&["pause"]).await?;
     sql::query(
         primary,

@@ -1,4 +1,5 @@
-//! Who says that a server has ended, and of which one: what a node does about servers that its agent did not expect.
+//! Tests fencing of servers that the agent did not expect: one whose data directory has moved, and a manually promoted
+//! standby.
 
 use crate::scene::{RECOVERY, Scene};
 use anyhow::{Context, Result, ensure};
@@ -6,7 +7,7 @@ use lab::{Cluster, Lab, Node, OsUser, processes, wait_until};
 use nix::sys::signal::Signal;
 use std::path::Path;
 
-/// Takes the control groups away from the node's machine, by which any process of a server would be found.
+/// Unmounts the host's control groups, through which the agent would otherwise find every server process.
 async fn without_control_groups(node: &mut Node) -> Result<()> {
     node.power_on().await?;
     let place = Path::new("/sys/fs/cgroup/unified");
@@ -59,7 +60,7 @@ async fn a_server_is_ended_though_agent_and_data_directory_are_not_where_they_we
     node.start().await?;
     ended(server).await?;
     scene.writable_after(killed).await?;
-    // It comes back with a copy; and nobody wrote beside the new primary, which is what `end` looks at.
+    // The node rejoins with a new copy. `end` checks that there was never a second writer.
     scene.end().await?;
     Ok(())
 }
@@ -71,11 +72,11 @@ async fn a_standby_that_was_promoted_by_hand_is_ended_and_follows_again() -> Res
     let primary = scene.cluster.node(&scene.first);
     let stays = primary.postmaster_pid();
     for name in &scene.others {
-        // Twice each: what was done about the first says nothing about the second.
+        // Promote each standby twice, because handling the first promotion must not suppress the second.
         for _ in 0..2 {
             let standby = scene.cluster.node(name);
             let server = standby.postmaster_pid().context("a running standby")?;
-            // It may be ended before it can answer.
+            // The server may be killed before it replies.
             let _ = standby.sql("SELECT pg_promote()").await;
             ended(server).await?;
             scene.cluster.wait_all_in_sync(RECOVERY).await?;

@@ -1,4 +1,4 @@
-//! Secrets reach PostgreSQL, and appear in no output.
+//! Tests that secrets reach PostgreSQL, but appear in no output.
 
 use crate::scene::{RECOVERY, in_sync};
 use anyhow::{Context, Result, ensure};

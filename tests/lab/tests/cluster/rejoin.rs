@@ -1,4 +1,4 @@
-//! An old primary comes back, by the cheapest way that is right.
+//! Tests that a former primary rejoins by the cheapest correct method: following, rewinding or reinitializing.
 
 use crate::archive::place;
 use crate::orders::events;
@@ -31,7 +31,8 @@ async fn after_a_clean_shutdown_it_follows_without_a_rewind() -> Result<()> {
     Ok(())
 }
 
-/// The primary has no WAL from before its own copy was made: what lies between comes out of the archive, over three timelines.
+/// The primary has no WAL from before its own reinitialization, so the missing WAL comes from the archive, across three
+/// timelines.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_several_switchovers_it_follows_a_primary_that_was_copied_meanwhile() -> Result<()> {
     let lab = Lab::new()?;
@@ -77,12 +78,12 @@ fn copies_and_rewinds(scene: &Scene) -> Result<Vec<(usize, usize)>> {
     scene.cluster.nodes().iter().map(count).collect()
 }
 
-/// Lets the primary write what no standby has, while another one is promoted. It is left without its agent and its
-/// guard: either would end it.
+/// Causes a failover and makes the old primary write data that no standby has. Kills its agent and guard, because
+/// either would stop the server.
 pub async fn diverge(scene: &Scene) -> Result<()> {
     let first = scene.cluster.node(&scene.first);
     let guard = first.guard_pid().context("a primary has a guard")?;
-    // An agent that runs would start another guard.
+    // Freeze the agent first, or it would start another guard.
     first.signal_agent(Signal::SIGSTOP)?;
     lab::processes::signal(guard, Signal::SIGKILL)?;
     first.signal_agent(Signal::SIGKILL)?;
@@ -95,14 +96,14 @@ pub async fn diverge(scene: &Scene) -> Result<()> {
         anyhow::bail!("none is")
     })
     .await?;
-    // Nobody acknowledges anything of it, but a session that does not want that is not stopped.
+    // No standby confirms this server's commits, but a session with `synchronous_commit = local` can still write.
     first
         .sql("SET synchronous_commit = local; CREATE TABLE only_here AS SELECT generate_series(1, 1000) AS i")
         .await?;
     Ok(())
 }
 
-/// The folder that an event's text ends with.
+/// Returns the directory at the end of an event's text.
 fn named_folder(text: &str) -> Result<PathBuf> {
     let path = text.rsplit(' ').next().map(PathBuf::from);
     path.filter(|path| path.is_absolute())
@@ -114,7 +115,7 @@ pub async fn the_table_is_nowhere(scene: &Scene) -> Result<()> {
         let found = node
             .sql("SELECT 1 FROM pg_class WHERE relname = 'only_here'")
             .await?;
-        ensure!(found.is_empty(), "{} has a table of the old line", node.name());
+        ensure!(found.is_empty(), "{} has a table from the diverged timeline", node.name());
     }
     Ok(())
 }
@@ -183,14 +184,14 @@ async fn data_that_cannot_be_replaced_now_are_not_given_up() -> Result<()> {
     let mut cluster = Cluster::builder(&lab, "nosource").timing("lan-fast").build()?;
     let names: Vec<String> = cluster.names();
     for name in &names {
-        // The server that is left alone has to take what it is given.
+        // Disable the kernel lease, so that the orphaned server still accepts connections.
         let fencing = &mut cluster.node_mut(name).config.fencing;
         fencing.insert("kernel_lease".to_owned(), "off".into());
     }
     let mut scene = Scene::of(cluster).await?;
     diverge(&scene).await?;
     let first = scene.first.clone();
-    // The agents hear each other, and no server hears another.
+    // The agents can reach each other, but the old primary cannot reach any other server.
     for other in &scene.others {
         let server = scene.cluster.node(other).pg_address()?;
         let (ip, port) = (server.ip().to_string(), server.port().to_string());
@@ -202,13 +203,13 @@ async fn data_that_cannot_be_replaced_now_are_not_given_up() -> Result<()> {
         nft(scene.cluster.node(&first), &[&rules])?;
     }
     scene.cluster.node_mut(&first).start().await?;
-    wait_until("it says what it waits for", RECOVERY, || async {
+    wait_until("the connection error is reported", RECOVERY, || async {
         let said = scene.cluster.pgctl_ok(&["list"]).await?;
         ensure!(said.contains("could not connect to the server at"), "{said}");
         Ok(())
     })
     .await?;
-    // More often than a rewind is tried before the next rung of the ladder.
+    // Wait for more attempts than a rewind gets before the agent falls back to reinitializing.
     wait_until("it has tried several times", RECOVERY, || async {
         let log = scene.cluster.node(&first).log_tail(100_000);
         let tried =
@@ -219,7 +220,7 @@ async fn data_that_cannot_be_replaced_now_are_not_given_up() -> Result<()> {
     .await?;
     ensure!(
         events(&scene.cluster, "data-set-aside").await?.is_empty(),
-        "the only copy on this node was given up"
+        "the data directory was set aside without a replacement"
     );
     for other in &scene.others {
         nft(
@@ -237,7 +238,7 @@ async fn data_that_cannot_be_replaced_now_are_not_given_up() -> Result<()> {
     Ok(())
 }
 
-/// Changes the packet rules of a node's own network.
+/// Runs `nft` in a node's network namespace.
 fn nft(node: &lab::Node, words: &[&str]) -> Result<()> {
     let root = OsUser::current()?;
     node.host().output(&root, Path::new("nft"), words).map(drop)
@@ -250,7 +251,7 @@ async fn where_a_rewind_is_impossible_it_is_copied_and_the_old_data_are_set_asid
     let first = scene.first.clone();
     diverge(&scene).await?;
     let next = scene.cluster.wait_for_primary(RECOVERY).await?;
-    // pg_rewind gives up where one name is a folder here and a file there, and neither server minds.
+    // `pg_rewind` fails if a name is a directory on one side and a file on the other. The servers ignore it.
     std::fs::create_dir(scene.cluster.node(&first).data_dir()?.join("notes"))?;
     std::fs::write(scene.cluster.node(&next).data_dir()?.join("notes"), "")?;
     scene.cluster.node_mut(&first).start().await?;

@@ -1,4 +1,4 @@
-//! Requests that come twice, to the wrong agent, or at the wrong time: each gets a clear answer.
+//! Tests that duplicate, misdirected and untimely requests get a clear response.
 
 use crate::orders::{epoch, json, member, refused, tell};
 use crate::scene::{RECOVERY, Scene};
@@ -8,7 +8,7 @@ use proto::control::control_client::ControlClient;
 use proto::control::{Progress, SwitchoverRequest};
 use std::net::SocketAddr;
 
-/// Sends a switchover to one agent and listens until its outcome.
+/// Sends a switchover request to one agent, and returns its final progress message.
 async fn switch(cluster: &Cluster, agent: SocketAddr, request: &str, to: &str) -> Result<Progress> {
     let secret = cluster.secret.as_deref().context("the cluster has no secret")?;
     let credentials = trust::Credentials::open(secret, trust::Who::Admin("test".to_owned()))?;
@@ -45,7 +45,7 @@ async fn one_request_sent_to_two_agents_is_one_switchover() -> Result<()> {
         switch(&scene.cluster, address(&scene.first), "the-same", &to),
         switch(&scene.cluster, address(&scene.others[1]), "the-same", &to),
     );
-    // And again when it is over, as after a lost answer.
+    // Repeat the request after completion, as a client would after a lost response.
     let later = switch(&scene.cluster, address(&to), "the-same", &to).await?;
     for told in [one?, other?, later] {
         let outcome = told.outcome.context("an outcome")?;
@@ -113,7 +113,7 @@ async fn any_agent_takes_a_request_and_those_that_cannot_say_why() -> Result<()>
         matches!(told.code, 1 | 3) && told.complaint.contains("next: "),
         "a switchover in a minority: {told:?}"
     );
-    // It still shows what it knows, and says that nobody can write.
+    // Without a majority, the agent still shows its cached state and reports that writes are unavailable.
     cluster.pgctl_ok(&["--endpoint", &left, "list"]).await?;
     wait_until("status says that there are no writes", RECOVERY, || async {
         let told = tell(&cluster, &["--endpoint", &left, "status", "--check"]).await?;
@@ -159,7 +159,7 @@ async fn a_failover_that_may_lose_rows_is_done_only_when_that_is_accepted() -> R
         scene.others[0].clone(),
         scene.others[1].clone(),
     );
-    // One standby goes, the clients write on with the other, and then both of these go.
+    // One standby fails, the clients keep writing with the other, and then the primary and that standby fail too.
     let off = scene.cluster.node_mut(&behind).power_off()?;
     scene.cluster.wait_in_sync(1, RECOVERY).await?;
     scene.writer.wait_for_ack_after(off, RECOVERY).await?;
@@ -204,7 +204,7 @@ async fn a_failover_that_may_lose_rows_is_done_only_when_that_is_accepted() -> R
     .await?;
     ensure!(
         scene.cluster.primary().await.is_err(),
-        "a refused order was carried out"
+        "a rejected failover was executed"
     );
     scene
         .cluster
@@ -221,9 +221,9 @@ async fn a_failover_that_may_lose_rows_is_done_only_when_that_is_accepted() -> R
     let newest = newest.context("an epoch")?;
     ensure!(
         newest["cause"] == "manual-failover" && newest["may_have_lost_bytes"].is_u64(),
-        "the loss is written down: {newest}"
+        "the history does not record the possible loss: {newest}"
     );
-    // The others come back to the new line, and what they had beyond it is kept somewhere.
+    // The other nodes rejoin on the new timeline, and their diverged data is preserved.
     scene.cluster.node_mut(&first).start().await?;
     scene.cluster.node_mut(&last).start().await?;
     ensure!(
@@ -234,7 +234,7 @@ async fn a_failover_that_may_lose_rows_is_done_only_when_that_is_accepted() -> R
     let aside = crate::orders::events(&scene.cluster, "data-set-aside").await?;
     ensure!(
         kept.len() + aside.len() >= 2,
-        "what {first} and {last} had alone is not to be found: {kept:?} {aside:?}"
+        "the diverged data of {first} and {last} was not preserved: {kept:?} {aside:?}"
     );
     Ok(())
 }

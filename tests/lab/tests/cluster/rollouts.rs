@@ -1,4 +1,4 @@
-//! Schema changes that are broken off at the worst moment, and end as if nothing had happened.
+//! Tests that interrupted schema changes finish with the same result as uninterrupted ones.
 
 use crate::scene::{RECOVERY, Scene};
 use anyhow::{Context, Result, ensure};
@@ -8,10 +8,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
-/// The role that owns what is changed.
+/// The role that owns the changed tables.
 pub(super) const OWNER: &str = "app";
 
-/// A database with tables worth changing.
+/// Creates the tables that the rollouts change.
 const SETUP: &str = "
 CREATE TABLE orders (id bigint PRIMARY KEY, customer int NOT NULL, amount int NOT NULL, touched int NOT NULL DEFAULT 0);
 INSERT INTO orders SELECT n, n % 100, n FROM generate_series(1, 4000) n;
@@ -55,7 +55,7 @@ pub(super) async fn value(client: &Client, sql: &str) -> Result<String> {
     row.with_context(|| format!("no row for {sql}"))
 }
 
-/// A cluster with databases to change, and the script on disk.
+/// A cluster with test databases, and a migration script on disk.
 pub(super) struct Stage {
     pub(super) scene: Scene,
     pub(super) script: PathBuf,
@@ -124,7 +124,7 @@ impl Stage {
         Ok(serde_json::from_str(&said)?)
     }
 
-    /// Waits until the rollout is in that phase, and returns how it stands.
+    /// Waits until the rollout is in `phase`, and returns its status.
     pub(super) async fn until(&self, phase: &str) -> Result<Value> {
         wait_until(&format!("the rollout is {phase}"), 3 * RECOVERY, || async {
             let status = self.status().await?;
@@ -134,7 +134,7 @@ impl Stage {
         .await
     }
 
-    /// What must hold when the change is through, whatever happened on the way.
+    /// Checks that the change was applied completely and exactly once.
     async fn changed(&self, database: &str) -> Result<()> {
         let client = self.primary(database).await?;
         for (what, sql, expected) in [
@@ -180,7 +180,7 @@ async fn a_rollout_ends_in_the_same_schema_when_the_primary_dies_in_an_index_bui
     let straight = stage.until("done").await?;
     stage.changed("straight").await?;
 
-    // An index build waits at its end for every older snapshot: this one keeps it there.
+    // A concurrent index build waits for all older snapshots, so this transaction holds it at that point.
     let first = stage.scene.first.clone();
     let address = stage.scene.cluster.node(&first).pg_address()?;
     let old = connect(address, OWNER, "broken").await?;
@@ -200,7 +200,7 @@ async fn a_rollout_ends_in_the_same_schema_when_the_primary_dies_in_an_index_bui
     ensure!(second != first, "a node without power cannot be the primary");
     stage.scene.cluster.node_mut(&first).start().await?;
 
-    // The second one dies among the batches.
+    // The second primary dies during the backfill.
     let address = stage.scene.cluster.node(&second).pg_address()?;
     let watcher = connect(address, OWNER, "broken").await?;
     wait_until("rows are being changed", RECOVERY, || async {
@@ -243,20 +243,20 @@ async fn a_rollout_does_not_queue_behind_a_long_reader_and_can_be_paused_failed_
     let reader = stage.primary("app").await?;
     reader.batch_execute("BEGIN; SELECT count(*) FROM orders").await?;
     stage.apply("app", &["--detach"]).await?;
-    wait_until("the reader is seen to be in the way", RECOVERY, || async {
+    wait_until("the rollout waits for the reader's lock", RECOVERY, || async {
         let status = stage.status().await?;
         ensure!(status["live"]["doing"] == "waiting-for-lock", "{status}");
         Ok(())
     })
     .await?;
-    // Nobody waits behind it.
+    // Other sessions are not queued behind the rollout.
     let other = stage.primary("app").await?;
     value(&other, "SET lock_timeout = 1; SELECT count(*) FROM orders").await?;
     stage.scene.cluster.pgctl_ok(&["ddl", "pause"]).await?;
     stage.until("paused").await?;
     reader.batch_execute("COMMIT").await?;
     stage.scene.cluster.pgctl_ok(&["ddl", "resume"]).await?;
-    // The customers are not unique: the server refuses, and the corpse of the index is gone.
+    // The customers are not unique, so the index build fails. The invalid index must be dropped.
     let failed = stage.until("failed").await?;
     ensure!(
         failed["rollout"]["message"]
@@ -306,7 +306,7 @@ async fn a_plan_is_tried_on_an_empty_copy_and_the_janitor_mends_what_others_left
         steps[2]["class"] == "create-index" && steps[2]["error"] == "",
         "{plan}"
     );
-    // What a block hides the server shows.
+    // The trace reveals what a `DO` block does.
     ensure!(
         steps[3]["scans"][0] == "orders" && steps[3]["locks"]["orders"] == "AccessExclusiveLock",
         "{plan}"
@@ -324,7 +324,8 @@ async fn a_plan_is_tried_on_an_empty_copy_and_the_janitor_mends_what_others_left
         .await?;
     ensure!(text.contains("rewrites  orders"), "{text}");
 
-    // Broken off builds, a constraint that was never validated, a half detached partition, and what other tools have forgotten.
+    // Create interrupted index builds, an unvalidated constraint, a pending detach, and leftovers of other migration
+    // tools.
     client
         .batch_execute(
             "ALTER TABLE orders ADD COLUMN _pgroll_new_amount bigint; \
@@ -348,11 +349,11 @@ async fn a_plan_is_tried_on_an_empty_copy_and_the_janitor_mends_what_others_left
     let rebuilt = client
         .batch_execute("REINDEX INDEX CONCURRENTLY orders_pkey")
         .await;
-    ensure!(rebuilt.is_err(), "an old snapshot was in the way");
+    ensure!(rebuilt.is_err(), "the rebuild should be blocked by an old snapshot");
     let detached = client
         .batch_execute("ALTER TABLE parts DETACH PARTITION parts_2 CONCURRENTLY")
         .await;
-    ensure!(detached.is_err(), "a reader was in the way");
+    ensure!(detached.is_err(), "the detach should be blocked by a reader");
     reader.batch_execute("COMMIT").await?;
     let words = ["ddl", "janitor", "--database", "app", "-o", "json"];
     let kinds = |said: String| -> Result<Vec<String>> {
@@ -363,7 +364,7 @@ async fn a_plan_is_tried_on_an_empty_copy_and_the_janitor_mends_what_others_left
             .map(|leftover| leftover["kind"].as_str().unwrap_or_default().to_owned())
             .collect())
     };
-    // Any node may be asked, and a standby is a moment behind.
+    // The request may go to a standby, which lags slightly.
     wait_until("the leftovers are found", RECOVERY, || async {
         let found = kinds(stage.scene.cluster.pgctl_ok(&words).await?)?;
         ensure!(
@@ -387,7 +388,7 @@ async fn a_plan_is_tried_on_an_empty_copy_and_the_janitor_mends_what_others_left
         .pgctl_ok(&[words.as_slice(), &["--repair", "--yes"]].concat())
         .await?;
     ensure!(!repaired.contains("not repaired"), "{repaired}");
-    // Whether those are still needed only a person knows.
+    // Only an operator can decide whether the remaining objects are still needed.
     wait_until("nothing else is left behind", RECOVERY, || async {
         let found = kinds(stage.scene.cluster.pgctl_ok(&words).await?)?;
         ensure!(found == ["orphaned-trigger", "shadow-column"], "{found:?}");

@@ -1,4 +1,4 @@
-//! docs/upgrade.md, read from the top by somebody who types what stands there.
+//! Runs the commands in `docs/upgrade.md` in order, as a user would.
 
 use crate::scene::{RECOVERY, Scene};
 use crate::upgrade_rig::{
@@ -15,7 +15,7 @@ const TEXT: &str = include_str!("../../../../docs/upgrade.md");
 const PG_UPGRADE: &str = "--pg-upgrade";
 const COPY_FILES: &str = "--copy-files";
 
-/// The commands of the page's shell blocks, in order.
+/// Returns the commands in the page's shell blocks, in order.
 fn commands() -> impl Iterator<Item = &'static str> {
     let blocks = TEXT
         .split("```sh\n")
@@ -27,7 +27,7 @@ fn commands() -> impl Iterator<Item = &'static str> {
         .filter(|line| !line.is_empty())
 }
 
-/// The manual of release 0.2.0, from which users have written scripts.
+/// The commands from the manual of release 0.2.0, on which users may have based scripts.
 const RELEASED: [&str; 9] = [
     "pgctl upgrade plan --to 18",
     "pgctl upgrade start --to 18",
@@ -103,13 +103,13 @@ async fn pg_upgrade_comes_off_as_it_is_written() -> Result<()> {
     clients_know(&mut scene, &[olds.clone(), new_servers(&olds)].concat()).await?;
 
     type_in(&mut scene, other_way, "ready").await?;
-    // The last of them was the way back.
+    // The last command was the rollback.
     scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
     writable(&olds).await?;
     wait_until("nothing is left of the new version's WAL", RECOVERY, || async {
         let mut wal = wal_on_its_disk(&scene.cluster)?;
         wal.sort_unstable();
-        // One node's data were shared with the new version: they are set aside, and copied anew.
+        // One node's files were shared with the new version, so its data is set aside and it is reinitialized.
         ensure!(wal == [1, 2], "{wal:?}");
         Ok(())
     })
@@ -129,7 +129,7 @@ async fn old_version(lab: &Lab, name: &str) -> Result<Scene> {
     Scene::of(cluster).await
 }
 
-/// Has every line done, and waits for what it says will come. `ready`: the phase from which clients can be led over.
+/// Runs each command and waits for its documented effect. `ready` is the phase in which a cutover is possible.
 async fn type_in(scene: &mut Scene, lines: impl Iterator<Item = &'static str>, ready: &str) -> Result<()> {
     let (_, new) = &two_versions()?;
     let (to, bin_dir) = (
@@ -147,7 +147,7 @@ async fn type_in(scene: &mut Scene, lines: impl Iterator<Item = &'static str>, r
             ("pgctl", ["upgrade", order, ..]) => {
                 let order = *order;
                 if ["plan", "start"].contains(&order) {
-                    // Debian's packages need no such word.
+                    // With Debian's packages, this option is unnecessary.
                     words.extend(["--bin-dir", &bin_dir]);
                 }
                 if order != "plan" && order != "status" && order != "compare" {
@@ -159,7 +159,7 @@ async fn type_in(scene: &mut Scene, lines: impl Iterator<Item = &'static str>, r
                 }
                 take(scene, &words).await?;
                 match order {
-                    // With what was written there, the new cluster is given up.
+                    // This rollback discards the new cluster and the writes made there.
                     "rollback" if words.contains(&"--accept-data-loss") => {}
                     "start" | "rollback" => until_phase(scene, ready).await?,
                     "cutover" => until_phase(scene, "switched").await?,
@@ -178,11 +178,11 @@ async fn type_in(scene: &mut Scene, lines: impl Iterator<Item = &'static str>, r
             _ => anyhow::bail!("nobody knows how to do this: {line}"),
         }
     }
-    ensure!(typed > 3, "only {typed} commands stand there");
+    ensure!(typed > 3, "the page has only {typed} commands");
     Ok(())
 }
 
-/// Where an agent of the new cluster listens.
+/// Returns the address of an agent of the new cluster.
 fn beside(scene: &Scene) -> String {
     let old = scene.cluster.nodes()[0].peer_address();
     SocketAddr::new(old.ip(), old.port() + 1).to_string()
@@ -192,7 +192,7 @@ async fn take(scene: &Scene, words: &[&str]) -> Result<()> {
     scene.cluster.pgctl_ok(words).await.map(drop)
 }
 
-/// One node after the other.
+/// Restarts the agents one at a time.
 async fn restart(scene: &mut Scene) -> Result<()> {
     for name in scene.cluster.names() {
         let node = scene.cluster.node_mut(&name);

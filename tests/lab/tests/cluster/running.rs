@@ -1,4 +1,4 @@
-//! Servers that run already go on under agents: not even a session ends.
+//! Tests that agents adopt running servers without a restart and without closing any session.
 
 use crate::scene::RECOVERY;
 use anyhow::{Context, Result, bail, ensure};
@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const STARTED: &str = "SELECT pg_postmaster_start_time()::text";
-/// As Patroni leaves them: its own line for itself, and one for its standbys.
+/// `pg_hba.conf` as Patroni writes it, with entries for itself and for the standbys.
 const RULES: &str = "local all all trust\nhost all all all trust\nhost replication all all trust\n";
 
-/// Starts the server of a node as Patroni does, with what matters on its command line.
+/// Starts a node's server as Patroni does, with the important settings on the command line.
 fn start(lab: &Lab, node: &Node, bin_dir: &Path) -> Result<Program> {
     let config = node.config.postgres.as_ref().context("a data node")?;
     let data = config.data_dir.display();
@@ -42,7 +42,7 @@ async fn answers(node: &Node) -> Result<String> {
     wait_until("the server answers", DEADLINE, || sql::value(address, STARTED)).await
 }
 
-/// Nodes that are on, without agents.
+/// Returns a cluster whose data nodes are powered on and configured for adoption, with no agents running.
 async fn to_be_kept_running(lab: &Lab, name: &str) -> Result<Cluster> {
     let mut cluster = Cluster::builder(lab, name).data_nodes(2).witnesses(1).build()?;
     for name in ["n1", "n2"] {
@@ -54,7 +54,7 @@ async fn to_be_kept_running(lab: &Lab, name: &str) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// What must not be noticed: when the servers were started, and a session with the primary.
+/// The state that adoption must preserve: the servers' start times and an open session on the primary.
 struct Before {
     started: Vec<(String, String)>,
     session: tokio_postgres::Client,
@@ -94,7 +94,7 @@ fn logs(cluster: &Cluster) -> String {
     logs.collect::<Vec<_>>().join("\n")
 }
 
-/// Patroni's configuration for that node, with its own Raft as the store.
+/// Returns a node's Patroni configuration, which uses Patroni's built-in Raft as its store.
 fn patroni_yml(
     cluster: &Cluster,
     name: &str,
@@ -160,7 +160,7 @@ async fn a_cluster_of_patronis_is_taken_over_without_a_restart() -> Result<()> {
     let first = with_its_standby(&cluster).await.with_context(said)?;
     let before = Before::of(&cluster, first).await?;
 
-    // What Patroni's own manual says for the time in which nobody manages the servers.
+    // Pause Patroni first, as its documentation recommends before leaving servers unmanaged.
     let url = format!("http://{}/config", rest[0].1);
     let curl = |host: &lab::Host, settings: &str| {
         let patch = ["-sf", "-X", "PATCH", "-d", settings, &url];
@@ -189,8 +189,8 @@ async fn a_cluster_of_patronis_is_taken_over_without_a_restart() -> Result<()> {
     for name in ["n1", "n2"] {
         patronis.push(start_patroni(cluster.node(name).host(), name)?);
     }
-    // Its store reads its log anew, and may come upon the pause after it has taken the word that there is none.
-    wait_until("Patroni goes on", RECOVERY, || async {
+    // Patroni's store replays its log at startup, and may reapply the pause after it was cleared, so retry.
+    wait_until("Patroni has resumed", RECOVERY, || async {
         curl(cluster.node("n1").host(), "{\"pause\": null}")?;
         for (_, rest) in rest {
             let answer = http::get(rest, "/patroni", Duration::from_secs(2)).await?;
@@ -231,7 +231,7 @@ async fn with_its_standby(cluster: &Cluster) -> Result<&'static str> {
     .await
 }
 
-/// The way back of docs/existing-server.md.
+/// Performs the rollback procedure from `docs/existing-server.md`.
 async fn stop_agents_and_servers(cluster: &mut Cluster) -> Result<()> {
     let names: Vec<String> = cluster.names();
     for name in &names {
@@ -242,7 +242,7 @@ async fn stop_agents_and_servers(cluster: &mut Cluster) -> Result<()> {
     let (bin_dir, user) = (binaries::newest_postgres()?, cluster.lab().servers_run_as());
     for node in cluster.data_nodes() {
         let data = node.data_dir()?;
-        // The guard has ended the primary's as soon as no agent vouched for it.
+        // The guard has already killed the primary, because its lease expired.
         let stop = ["-D", &data.display().to_string(), "-m", "fast", "stop"].map(str::to_owned);
         let stop: Vec<&str> = stop.iter().map(String::as_str).collect();
         let _ = node.host().output(user, &bin_dir.join("pg_ctl"), &stop);
@@ -305,7 +305,7 @@ async fn a_primary_and_its_standby_are_taken_over_without_a_restart() -> Result<
     ensure!(primary.with_context(|| logs(&cluster))? == "n1");
     before.goes_on(&cluster).await?;
 
-    // It is a cluster like any other from now on.
+    // From now on, the cluster fails over like any other.
     cluster.node_mut("n1").power_off()?;
     ensure!(cluster.wait_for_primary(RECOVERY).await? == "n2");
     cluster.node_mut("n1").start().await?;

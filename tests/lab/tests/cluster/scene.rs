@@ -1,4 +1,4 @@
-//! What every test begins and ends with.
+//! The common setup and final checks of the cluster tests.
 
 use anyhow::{Result, bail, ensure};
 use lab::{
@@ -7,13 +7,13 @@ use lab::{
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// How long a cluster may take to be back to normal: far longer than it does on an idle machine.
+/// How long a cluster may take to recover. It is generous to tolerate busy machines.
 pub const RECOVERY: Duration = Duration::from_secs(120);
 
-/// With fewer rows a run shows nothing.
+/// A run with fewer acknowledged rows is inconclusive.
 const SOME_ROWS: u64 = 100;
 
-/// Clients that leave the machine to the servers and agents: a test of faults asks for rows at every moment, not for many.
+/// Returns options for a light load. Fault tests need continuous writes, not high throughput.
 fn unhurried() -> WriterOptions {
     WriterOptions {
         pace: Duration::from_millis(20),
@@ -21,18 +21,18 @@ fn unhurried() -> WriterOptions {
     }
 }
 
-/// A cluster in sync, with clients writing.
+/// A cluster that is in sync, with clients writing.
 pub struct Scene {
     pub cluster: Cluster,
     pub writer: Writer,
-    /// The primary at the beginning.
+    /// The initial primary.
     pub first: String,
-    /// The other data nodes.
+    /// The initial standbys.
     pub others: Vec<String>,
 }
 
 impl Scene {
-    /// Starts a cluster as `shape` makes it, waits until all of it is in sync, and lets clients write.
+    /// Starts a cluster configured by `shape`, waits until it is in sync, and starts the clients.
     pub async fn start(
         lab: &Lab,
         name: &str,
@@ -41,7 +41,7 @@ impl Scene {
         Scene::of(shape(Cluster::builder(lab, name)).build()?).await
     }
 
-    /// The same with a cluster that is prepared already.
+    /// Like [`Scene::start`], for a cluster that is already built.
     pub async fn of(mut cluster: Cluster) -> Result<Scene> {
         cluster.start().await?;
         let first = cluster.wait_all_in_sync(RECOVERY).await?;
@@ -61,7 +61,7 @@ impl Scene {
         })
     }
 
-    /// Waits until somebody acknowledges rows again that were sent after `at`, and names the primary.
+    /// Waits until a row sent after `at` is acknowledged, and returns the primary's name.
     pub async fn writable_after(&self, at: Mono) -> Result<String> {
         if let Err(error) = self.writer.wait_for_ack_after(at, RECOVERY).await {
             let logs = self
@@ -78,7 +78,7 @@ impl Scene {
         self.cluster.wait_for_primary(RECOVERY).await
     }
 
-    /// Waits until all nodes are in sync, ends the clients, and checks what they saw.
+    /// Waits until all nodes are in sync, stops the clients, and checks their history.
     pub async fn end(self) -> Result<History> {
         let primary = self.cluster.wait_all_in_sync(RECOVERY).await?;
         let history = written(self.writer).await?;
@@ -87,7 +87,7 @@ impl Scene {
     }
 }
 
-/// Starts a cluster; the name and the address of its primary once all are in sync.
+/// Starts a cluster and waits until it is in sync. Returns the primary's name and address.
 pub async fn in_sync(cluster: &mut Cluster) -> Result<(String, SocketAddr)> {
     cluster.start().await?;
     let primary = cluster.wait_all_in_sync(RECOVERY).await?;
@@ -95,7 +95,7 @@ pub async fn in_sync(cluster: &mut Cluster) -> Result<(String, SocketAddr)> {
     Ok((primary, address))
 }
 
-/// The same, with a table `goods` whose rows are 1 to 1000.
+/// Like [`in_sync`], and creates a table `goods` with the IDs 1 to 1000.
 pub async fn with_goods(cluster: &mut Cluster) -> Result<(String, SocketAddr)> {
     let (primary, address) = in_sync(cluster).await?;
     let goods = "CREATE TABLE goods AS SELECT g AS id FROM generate_series(1, 1000) g";
@@ -103,29 +103,29 @@ pub async fn with_goods(cluster: &mut Cluster) -> Result<(String, SocketAddr)> {
     Ok((primary, address))
 }
 
-/// Ends the clients, when they have written enough: a machine may be done with everything else before that.
+/// Stops the clients once they have written enough rows. A fast machine may finish the rest of a test before that.
 pub async fn written(writer: Writer) -> Result<History> {
     let missing = SOME_ROWS.saturating_sub(writer.acked());
     writer.wait_for_acks(missing, RECOVERY).await?;
     Ok(writer.stop().await)
 }
 
-/// Nothing lost, nothing doubled, never two writers.
+/// Checks that no row was lost or duplicated, and that there were never two writers.
 pub async fn check(cluster: &Cluster, primary: &str, history: &History) -> Result<()> {
     ensure!(
         history.acked() >= SOME_ROWS,
-        "only {} rows were written: this run shows nothing",
+        "only {} rows were written, so the run is inconclusive",
         history.acked()
     );
     let verdict = verify(cluster.node(primary).pg_address()?, history).await?;
-    ensure!(verdict.is_clean(), "rows are not as they must be: {verdict:?}");
+    ensure!(verdict.is_clean(), "rows were lost, duplicated or fabricated: {verdict:?}");
     if let Some((earlier, later)) = history.two_writers() {
         bail!("two servers acknowledged at once: {earlier:?} and {later:?}");
     }
     Ok(())
 }
 
-/// Runs a command that must be refused with the error `id`.
+/// Runs a command that must fail with the error `id`.
 pub async fn refused(cluster: &Cluster, args: &[&str], id: &str) -> Result<()> {
     let done = cluster.pgctl(&[args, &["-o", "json"]].concat()).await?;
     let output = String::from_utf8_lossy(&done.stdout) + String::from_utf8_lossy(&done.stderr);

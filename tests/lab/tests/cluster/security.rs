@@ -1,4 +1,4 @@
-//! Who is let in at the agents' port, and how a cluster is closed while it is used.
+//! Tests authentication and authorization on the agents' port, and enabling them on a running cluster.
 
 use crate::access::nobody_gets_more_than_their_role;
 use crate::scene::{RECOVERY, Scene};
@@ -11,7 +11,7 @@ use std::process::Output;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-/// What `pgctl` says, with its exit code, to somebody who shows `secret`, or nothing.
+/// Runs `pgctl` with `secret` as its credential, or with none. Returns the exit code and the combined output.
 async fn pgctl(cluster: &mut Cluster, secret: Option<&Path>, args: &[&str]) -> Result<(i32, String)> {
     let own = std::mem::replace(&mut cluster.secret, secret.map(Path::to_owned));
     let done = cluster.pgctl(args).await;
@@ -37,9 +37,9 @@ async fn access(cluster: &Cluster, role: &str) -> Result<PathBuf> {
     Ok(file)
 }
 
-/// Waits until `pgctl status` says so, or no more: it goes by the agents' reports, and the newest may be one of before.
+/// Waits until `pgctl status` does or does not warn about open ports. It relies on agent reports, which can be stale.
 async fn tells_of_open_ports(cluster: &Cluster, expected: bool) -> Result<()> {
-    wait_until("the status tells whose port is open", RECOVERY, || async {
+    wait_until("the status shows the expected open ports", RECOVERY, || async {
         let status = cluster.pgctl_ok(&["status"]).await?;
         ensure!(status.contains("open ports") == expected, "{status}");
         Ok(())
@@ -47,7 +47,7 @@ async fn tells_of_open_ports(cluster: &Cluster, expected: bool) -> Result<()> {
     .await
 }
 
-/// What was done is written down with who has asked for it, and an access ends at once everywhere.
+/// Checks that the audit log names who made each request, and that a revocation takes effect on every node.
 async fn taken_back(cluster: &mut Cluster, viewer: &Path) -> Result<()> {
     cluster
         .pgctl_ok(&["config", "set", "failover_pause_ms=29000"])
@@ -65,7 +65,7 @@ async fn taken_back(cluster: &mut Cluster, viewer: &Path) -> Result<()> {
     ensure!(list.contains("ann") && !list.contains("operator"), "{list}");
     for node in ["n1", "n2", "n3"] {
         let peer = cluster.node(node).peer_address().to_string();
-        wait_until("the access has ended", RECOVERY, || async {
+        wait_until("the credential is rejected", RECOVERY, || async {
             let shown = viewer.to_str().context("a path")?;
             let asked = cluster
                 .pgctl(&["--secret-file", shown, "-e", &peer, "list"])
@@ -89,7 +89,7 @@ async fn taken_back(cluster: &mut Cluster, viewer: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Servers have certificates by themselves: standbys and clients know by them whom they talk to.
+/// Checks that the servers get certificates automatically, and that standbys and clients verify them.
 async fn known_by_their_certificates(cluster: &Cluster) -> Result<()> {
     let primary = cluster.wait_all_in_sync(RECOVERY).await?;
     let address = cluster.node(&primary).pg_address()?;
@@ -123,7 +123,7 @@ async fn known_by_their_certificates(cluster: &Cluster) -> Result<()> {
     };
     let said = ask(&dsn)?;
     ensure!(said == "t", "psql: {said}");
-    // Our own client reads the same string, and neither takes another cluster's servers for these.
+    // pgctl's own client accepts the same connection string. Both clients reject another cluster's certificates.
     cluster
         .pgctl_ok(&["doctor", dsn.trim(), "--threshold", "danger"])
         .await?;
@@ -144,11 +144,11 @@ async fn known_by_their_certificates(cluster: &Cluster) -> Result<()> {
     let refused = cluster
         .pgctl(&["doctor", dsn.trim(), "--threshold", "danger"])
         .await?;
-    ensure!(!refused.status.success(), "pgctl talks to a stranger");
+    ensure!(!refused.status.success(), "pgctl accepted an untrusted certificate");
     Ok(())
 }
 
-/// A new node gets the secret by an invitation, which can do that once and nothing else.
+/// Checks that an invitation can fetch the secret exactly once, and grants nothing else.
 async fn invited(cluster: &mut Cluster) -> Result<()> {
     let invitation = cluster.lab().dir().join("n4.invitation");
     std::fs::write(&invitation, cluster.pgctl_ok(&["access", "invite", "n4"]).await?)?;
@@ -167,7 +167,7 @@ async fn invited(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A thousand connections that say nothing, or begin a handshake and stop.
+/// Opens 1,000 connections that send nothing or only the start of a TLS handshake.
 async fn crowd(cluster: &Cluster) -> Result<Vec<TcpStream>> {
     let mut crowd = Vec::new();
     for number in 0..1_000 {
@@ -229,7 +229,7 @@ async fn a_closed_cluster_fails_over_and_talks_only_to_those_who_may() -> Result
     tells_of_open_ports(cluster, false).await?;
     known_by_their_certificates(cluster).await?;
     taken_back(cluster, &viewer).await?;
-    // What follows is done with other passwords.
+    // The rest of the test runs with rotated passwords.
     let primary = cluster
         .node(&cluster.wait_all_in_sync(RECOVERY).await?)
         .pg_address()?;
@@ -238,7 +238,7 @@ async fn a_closed_cluster_fails_over_and_talks_only_to_those_who_may() -> Result
     cluster.pgctl_ok(&["access", "passwords"]).await?;
     ensure!(sql::value(primary, verifier).await? != before);
 
-    // The agents reach each other in every way that a failover and a rejoin need.
+    // A failover and a rejoin must work despite the idle connections.
     let primary = cluster.wait_all_in_sync(RECOVERY).await?;
     ensure!(primary == next, "{primary} is primary, not {next}");
     let _idle = crowd(cluster).await?;
@@ -257,7 +257,7 @@ async fn a_closed_cluster_fails_over_and_talks_only_to_those_who_may() -> Result
     Ok(())
 }
 
-/// Gives each node's file another `[security]` and restarts its agent, one after the other.
+/// Sets each node's `[security]` section and restarts its agent, one node at a time.
 async fn restart_with(scene: &mut Scene, section: &toml::Table) -> Result<()> {
     for name in ["n1", "n2", "n3"] {
         let node = scene.cluster.node_mut(name);
@@ -269,7 +269,7 @@ async fn restart_with(scene: &mut Scene, section: &toml::Table) -> Result<()> {
         })
         .await?;
         scene.cluster.node_mut(name).start().await?;
-        // Whoever is lost next, there is somebody to take over.
+        // Wait until a failover is possible again before stopping the next agent.
         scene.cluster.wait_all_in_sync(RECOVERY).await?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Settings of the cluster change while it serves.
+//! Tests changing cluster settings under load.
 
 use crate::orders::{epoch, json, refused};
 use crate::scene::{RECOVERY, Scene};
@@ -21,9 +21,9 @@ async fn the_lease_lives_through_a_change_of_its_own_terms() -> Result<()> {
     }
     ensure!(
         epoch(&scene.cluster).await? == before,
-        "a change of the terms ended the epoch"
+        "a timing change ended the epoch"
     );
-    // L_w below L_h + F: refused, with both sides worked out.
+    // `L_w` below `L_h + F` is rejected, and the error shows both sides of the constraint.
     let set = ["config", "set", "timing.promise_ms=900"];
     refused(
         &scene.cluster,
@@ -69,7 +69,7 @@ async fn a_failover_in_async_mode_stays_within_its_bound_and_quorum_mode_comes_b
         .cluster
         .pgctl_ok(&["config", "set", "sync_mode=async", "failover_pause_ms=0"])
         .await?;
-    wait_until("commits wait for nobody", RECOVERY, || async {
+    wait_until("commits no longer wait for standbys", RECOVERY, || async {
         let status = json(&scene.cluster, &["status"]).await?;
         ensure!(
             status["sync"]["required"] == 0 && status["sync"]["changing"] == false,
@@ -118,7 +118,7 @@ async fn a_failover_in_async_mode_stays_within_its_bound_and_quorum_mode_comes_b
         "{} acknowledged rows are lost, more than fit into {bound} bytes",
         verdict.lost.len()
     );
-    // In quorum mode nothing is lost any more.
+    // No row sent after the failure may be lost.
     let settled = history.acks.iter().filter(|ack| ack.sent >= off);
     let lost: Vec<_> = settled.filter(|ack| verdict.lost.contains(&ack.id)).collect();
     ensure!(lost.is_empty(), "rows of the new primary are lost: {lost:?}");

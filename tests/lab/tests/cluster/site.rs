@@ -1,4 +1,4 @@
-//! Two sites: a whole cluster follows another one, takes over without a rewind or a copy, and is followed in its turn.
+//! Tests standby clusters: following a source cluster, taking over without a rewind or a copy, and reversing the roles.
 
 use crate::plain::Plain;
 use crate::scene::RECOVERY;
@@ -10,11 +10,11 @@ const ROWS: &str = "SELECT count(*) || ' ' || coalesce(sum(id), 0) FROM goods";
 /// A name and a password that have to be quoted.
 const ROLE: &str = "CREATE ROLE \"second site\" REPLICATION LOGIN PASSWORD 'it''s a secret'";
 
-/// What `pg_rewind` asks of its source.
+/// The privileges that `pg_rewind` needs on its source.
 const MAY_REWIND: &str = "GRANT EXECUTE ON FUNCTION pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean), \
     pg_read_binary_file(text), pg_read_binary_file(text, bigint, bigint, boolean) TO \"second site\"";
 
-/// What another cluster needs to follow this one.
+/// Returns the connection string with which another cluster follows this one.
 fn conninfo(cluster: &Cluster) -> Result<String> {
     let (mut hosts, mut ports) = (Vec::new(), Vec::new());
     for address in cluster.pg_addresses() {
@@ -54,7 +54,7 @@ fn logs(cluster: &Cluster) -> String {
     logs.collect::<Vec<_>>().join("\n")
 }
 
-/// Every server that is on has the rows of `like`, and takes no writes.
+/// Waits until every running server is in recovery and has the row digest `like`.
 async fn all_follow(cluster: &Cluster, like: &str) -> Result<()> {
     for node in cluster.data_nodes().filter(|node| node.host().is_on()) {
         let has_them = wait_until("the second site has every row", RECOVERY, || async {
@@ -80,7 +80,7 @@ async fn in_time(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
     }
 }
 
-/// Whether any data directory was copied or rewound since the beginning.
+/// Fails if any data directory was set aside or rewound.
 async fn nothing_was_made_anew(cluster: &Cluster) -> Result<()> {
     let events = cluster.pgctl_ok(&["events"]).await?;
     ensure!(
@@ -119,21 +119,21 @@ async fn a_second_site_follows_takes_over_and_gives_back() -> Result<()> {
         "{why}"
     );
 
-    // Whoever receives from there dies: the other one does.
+    // If the node that streams from the source dies, the other one takes over streaming.
     let lead = site(&west).await?["lead"].as_str().unwrap_or_default().to_owned();
     west.node_mut(&lead).power_off()?;
     sql::query(first, "INSERT INTO goods VALUES (1001)").await?;
     all_follow(&west, "1001 501501").await?;
     west.node_mut(&lead).start().await?;
     all_follow(&west, "1001 501501").await?;
-    // So it does when the first site has another primary.
+    // The standby cluster also follows a switchover in the source cluster.
     in_time(&east, &["switchover", "--yes"]).await?;
     let second = east.wait_all_in_sync(RECOVERY).await?;
     let second = east.node(&second).pg_address()?;
     sql::query(second, "INSERT INTO goods VALUES (1002)").await?;
     all_follow(&west, "1002 502503").await?;
 
-    // There, and back.
+    // Swap the roles of the clusters, then swap them back.
     let (from_east, from_west) = (conninfo(&east)?, conninfo(&west)?);
     in_time(&east, &["site", "follow", &from_west, "--yes"]).await?;
     let promoted = in_time(&west, &["site", "promote", "--yes"]).await?;
@@ -153,11 +153,11 @@ async fn a_second_site_follows_takes_over_and_gives_back() -> Result<()> {
     nothing_was_made_anew(&east).await?;
     nothing_was_made_anew(&west).await?;
 
-    // The whole site is lost.
+    // The whole source cluster is lost.
     for name in ["n1", "n2", "w1"] {
         east.node_mut(name).power_off()?;
     }
-    let refuses_yet = wait_until("the second site sees that", RECOVERY, || async {
+    let refuses_yet = wait_until("the standby cluster has lost its stream", RECOVERY, || async {
         ensure!(site(&west).await?["streams"] == false);
         Ok(())
     });
@@ -167,7 +167,7 @@ async fn a_second_site_follows_takes_over_and_gives_back() -> Result<()> {
     let there = west.node(&primary).pg_address()?;
     ensure!(sql::value(there, ROWS).await? == "1004 504510");
 
-    // It comes back, knows nothing of that, and goes on.
+    // The old source restarts, unaware of the promotion, and accepts a diverging write.
     sql::query(there, "INSERT INTO goods VALUES (1005)").await?;
     sql::query(there, MAY_REWIND).await?;
     east.start().await?;
@@ -187,7 +187,7 @@ async fn a_second_site_follows_takes_over_and_gives_back() -> Result<()> {
 async fn a_server_without_agents_moves_in_with_a_moments_stop() -> Result<()> {
     let lab = Lab::new()?;
     let mut old = Plain::new(&lab, "old").await?;
-    // As Debian's servers, it has no configuration in its data directory.
+    // Like Debian's servers, this one has no configuration files in its data directory.
     let rules = "host all all all trust\nhost replication \"second site\" all scram-sha-256\n";
     std::fs::write(old.data().join("pg_hba.conf"), rules)?;
     for statement in [
@@ -256,7 +256,7 @@ async fn a_second_site_begins_with_a_backup_out_of_the_firsts_repository() -> Re
     all_follow(&west, "1001 501501").await?;
     ensure!(
         site(&west).await?["lead"] == "n2",
-        "whoever has data receives the rest"
+        "the node with the restored data should stream from the source"
     );
     nothing_was_made_anew(&west).await
 }

@@ -1,4 +1,4 @@
-//! Two clusters with the same data never both accept writes, and writes move only with every commit.
+//! Tests that two clusters with the same data never both accept writes, and that a promotion requires every commit.
 
 use crate::plain::Plain;
 use crate::scene::{RECOVERY, refused, until_value, with_goods};
@@ -23,7 +23,7 @@ pub fn conninfo(cluster: &Cluster) -> String {
     )
 }
 
-/// A cluster of one node with 1,000 rows, and its standby cluster.
+/// Returns a one-node cluster with 1,000 rows, and its standby cluster.
 pub async fn two_sites(
     lab: &Lab,
     shape: impl Fn(ClusterBuilder) -> ClusterBuilder,

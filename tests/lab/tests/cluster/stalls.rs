@@ -1,4 +1,4 @@
-//! A machine that stands still from outside, and a disk that is slow but works.
+//! Tests a machine that is frozen externally, and a disk that is slow but working.
 
 use crate::disks::{in_host, own_file_system};
 use crate::orders::epoch;
@@ -16,7 +16,7 @@ async fn a_machine_that_stood_still_acknowledges_nothing_that_is_lost_when_it_go
     let scene = Scene::start(&lab, "standstill", |cluster| cluster.timing("lan-fast")).await?;
     let first = scene.first.clone();
     let address = scene.cluster.node(&first).pg_address()?;
-    // They stay, wait long, and send their next row the moment that the machine goes on.
+    // These clients stay connected with a long timeout, and write as soon as the machine resumes.
     let staying = Writer::start(
         Target::One(address),
         WriterOptions {
@@ -39,7 +39,7 @@ async fn a_machine_that_stood_still_acknowledges_nothing_that_is_lost_when_it_go
     scene.writer.wait_for_ack_after(frozen, RECOVERY).await?;
     scene.cluster.node(&first).host().thaw()?;
     let primary = scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    ensure!(second != first, "a machine that stands still is no primary");
+    ensure!(second != first, "the frozen machine is still the primary");
     let mut history = written(scene.writer).await?;
     let staying = staying.stop().await;
     history.acks.extend(staying.acks);
@@ -48,11 +48,12 @@ async fn a_machine_that_stood_still_acknowledges_nothing_that_is_lost_when_it_go
     check(&scene.cluster, &primary, &history).await
 }
 
-/// Makes a node's disk slow until it is dropped: most of the time nothing can be written.
+/// Freezes a node's disk most of the time, until this value is dropped.
 struct Slow(Child);
 
 impl Slow {
-    /// In a session of its own, and for no longer than a test lasts: what waits for a disk that stands still cannot be ended.
+    /// Runs the script in its own session and for a bounded time, because a process that waits for a frozen disk cannot
+    /// be killed.
     fn disk(node: &Node, disk: &Path) -> Result<Slow> {
         const SCRIPT: &str = "trap '' HUP INT; trap 'fsfreeze -u \"$1\"; exit' TERM; i=0; \
             while [ $i -lt 600 ]; do fsfreeze -f \"$1\"; sleep 0.2; fsfreeze -u \"$1\"; sleep 0.05; i=$((i + 1)); done";
@@ -106,7 +107,7 @@ async fn a_slow_disk_costs_neither_the_lease_nor_a_row_and_is_measured() -> Resu
     let node = scene.cluster.node("n1");
     let slow = Slow::disk(node, &disk)?;
     wait_until("the agent has measured it", RECOVERY, || async {
-        // Each is an entry of the log.
+        // Each command appends an entry to the Raft log.
         for order in ["pause", "resume"] {
             scene.cluster.pgctl_ok(&[order]).await?;
         }
@@ -120,7 +121,7 @@ async fn a_slow_disk_costs_neither_the_lease_nor_a_row_and_is_measured() -> Resu
         Ok(())
     })
     .await?;
-    // Many times its lease.
+    // Wait for many lease durations.
     tokio::time::sleep(Duration::from_secs(8)).await;
     scene.writer.wait_for_acks(100, DEADLINE).await?;
     drop(slow);

@@ -1,4 +1,4 @@
-//! Something happens to one server or one agent, and nobody else is disturbed.
+//! Tests faults of a single server or agent.
 
 use crate::orders::epoch;
 use crate::scene::{RECOVERY, Scene};
@@ -53,7 +53,7 @@ async fn a_standbys_server_and_agent_die_and_come_back_and_the_primary_stays() -
     );
     ensure!(
         epoch(&scene.cluster).await? == before,
-        "trouble on a standby changed the epoch"
+        "a standby fault changed the epoch"
     );
     scene.end().await?;
     Ok(())
@@ -65,13 +65,13 @@ async fn a_stopped_postmaster_is_seen_although_open_sessions_still_work() -> Res
     let scene = Scene::start(&lab, "hung", |cluster| cluster.timing("lan-fast")).await?;
     let first = scene.cluster.node(&scene.first);
     first.signal_postmaster(Signal::SIGSTOP)?;
-    wait_until("/primary is shut where nobody can connect", DEADLINE, || async {
+    wait_until("/primary fails while connections hang", DEADLINE, || async {
         let answer = first.http("/primary").await?;
         ensure!(answer.status == 503, "{answer:?}");
         Ok(())
     })
     .await?;
-    // It may have been ended meanwhile, if another node has taken over.
+    // The server may have been killed meanwhile, if another node took over.
     let _ = first.signal_postmaster(Signal::SIGCONT);
     scene.end().await?;
     Ok(())

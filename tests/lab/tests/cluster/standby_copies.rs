@@ -1,4 +1,5 @@
-//! An agent gives its node new data: it resumes a copy, reuses old data, and completes a restore under another primary.
+//! Tests how an agent reinitializes its standby: resuming a copy, reusing old data, and completing a restore after the
+//! primary changed.
 
 use crate::archive::place;
 use crate::scene::{RECOVERY, Scene, until_value};
@@ -23,7 +24,7 @@ async fn filled(lab: &Lab, name: &str) -> Result<Scene> {
     Ok(scene)
 }
 
-/// The bytes that the node's last copy did not have to transfer.
+/// Returns the bytes that the node's last copy did not have to transfer.
 fn reused_bytes(scene: &Scene, name: &str) -> Result<u64> {
     let node = scene.cluster.node(name);
     let log = fs::read_to_string(node.log_path())?;

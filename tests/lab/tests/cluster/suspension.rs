@@ -1,4 +1,5 @@
-//! An expired lease freezes the primary, which resumes with its sessions unless another node has taken over.
+//! Tests suspension: an expired lease freezes the primary, which resumes with its sessions unless another node has
+//! taken over.
 
 use crate::partition::lab_with_network;
 use crate::scene::{RECOVERY, Scene};
@@ -99,7 +100,7 @@ async fn a_suspended_primary_never_resumes_after_a_failover() -> Result<()> {
     let scene = Scene::start(&lab, "replaced", |cluster| cluster.timing("default")).await?;
     let old = scene.cluster.node(&scene.first);
     let session = open_transaction(old).await?;
-    // It replies all the time, so a reply is held back when the packet filter closes.
+    // This session receives replies continuously, so one is held back when the packet filter closes.
     let busy = connect(old).await?;
     let last_reply = tokio::spawn(async move {
         let mut last = Instant::now();
@@ -145,7 +146,7 @@ async fn a_restart_that_outlasts_the_lease_loses_no_session() -> Result<()> {
     agent.signal(Signal::SIGTERM)?;
     agent.wait().await?;
     wait_for_log(scene.cluster.node(&name), "suspended the server").await?;
-    // Past the end of the voters' promises.
+    // Wait until the voters' promises have expired.
     tokio::time::sleep(Duration::from_secs(1)).await;
     scene.cluster.node_mut(&name).start().await?;
     let commit = tokio::time::timeout(RECOVERY, session.batch_execute("COMMIT")).await?;

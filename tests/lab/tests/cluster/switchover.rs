@@ -1,4 +1,4 @@
-//! Planned changes of primary, and orders that cannot be carried out.
+//! Tests switchovers, including scheduled and impossible ones, and pausing the cluster.
 
 use crate::scene::{RECOVERY, Scene};
 use anyhow::{Result, ensure};
@@ -19,7 +19,7 @@ async fn a_switchover_moves_the_primary_and_loses_nothing() -> Result<()> {
         "{to} is not the primary"
     );
     scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    // Without a target the cluster chooses.
+    // Without a target, the cluster chooses one.
     scene.cluster.pgctl_ok(&["switchover", "--yes"]).await?;
     ensure!(
         scene.cluster.wait_for_primary(RECOVERY).await? != to,
@@ -96,7 +96,7 @@ async fn a_switchover_to_a_node_that_cannot_take_over_is_refused_or_ends_where_i
     );
     ensure!(
         scene.cluster.wait_for_primary(RECOVERY).await? == first,
-        "{first} should serve on"
+        "{first} should still be the primary"
     );
     scene.cluster.node_mut(&gone).start().await?;
     scene.end().await?;

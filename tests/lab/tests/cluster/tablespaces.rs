@@ -1,5 +1,5 @@
-//! Tablespaces on a file system of their own, at the same path on every machine: backed up, restored elsewhere, drilled, set
-//! aside and put back by a restore in place, and copied anew.
+//! Tests tablespaces that are on a separate file system, at the same path on every machine: backup, restore to another
+//! location, drills, in-place restore and reinitialization.
 
 use crate::archive::{Rescue, archived_up_to_now, place};
 use crate::disks::in_host;
@@ -14,7 +14,7 @@ const CONTENT: &str =
     "SELECT (SELECT count(*) || ' ' || sum(id) || ' ' || md5(string_agg(t, ',' ORDER BY id)) FROM goods)
     || ' ' || (SELECT count(*) FROM plain)";
 
-/// Three nodes in sync, each with a file system of its own at `fast`, and a table in a tablespace there.
+/// Three nodes in sync, each with its own file system at `fast` and a table in a tablespace there.
 struct Shop {
     cluster: Cluster,
     primary: String,
@@ -22,7 +22,7 @@ struct Shop {
     config: String,
 }
 
-/// False, with a word about it, where no file system can be mounted.
+/// Mounts a tmpfs at `fast`. Reports a skip and returns false if that is not possible.
 pub fn mount(node: &Node, fast: &Path) -> Result<bool> {
     let owner = OsUser::for_servers()?;
     let options = format!("size=256m,mode=700,uid={},gid={}", owner.uid, owner.gid);
@@ -37,7 +37,7 @@ pub fn mount(node: &Node, fast: &Path) -> Result<bool> {
 impl Shop {
     async fn open(lab: &Lab, name: &str) -> Result<Option<Shop>> {
         let repository = place(lab)?;
-        // Its path is short enough for the server's archive: at most 99 bytes.
+        // The path must fit into the base backup's tar format, which allows at most 99 bytes.
         let fast = lab.dir().join("fast");
         lab.servers_run_as().make_dir(&fast)?;
         let mut cluster = Cluster::builder(lab, name).repository(&repository).build()?;
@@ -106,7 +106,7 @@ impl Shop {
         Ok(())
     }
 
-    /// What lies in the tablespace's directory of a node.
+    /// Lists a node's tablespace directory.
     fn listing(&self, node: &str) -> Result<Vec<String>> {
         let folder = self.fast.to_str().context("a path of ours")?;
         let said = in_host(self.cluster.node(node), "ls", &["-A", folder])?;
@@ -130,7 +130,7 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
     let Some(shop) = Shop::open(&lab, "tbs").await? else {
         return Ok(());
     };
-    // A drill of what is older than the tablespace would make it where the node's own server has it.
+    // A drill of a backup that predates the tablespace would recreate it at the path that the running server uses.
     archived_up_to_now(&shop.cluster, &shop.primary).await?;
     let refused = shop.cluster.pgctl(&["backup", "drill"]).await?;
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
@@ -179,7 +179,7 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
         "{drilled}"
     );
 
-    // Another machine, which has nothing there.
+    // Restore on another machine, which lacks the tablespace's path.
     let rescue = Rescue::new(&lab, &shop.cluster, "bare").await?;
     let other = rescue.into.with_file_name("other");
     let map = format!("{}={}", shop.fast.display(), other.display());
@@ -223,7 +223,7 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
         fs::remove_dir_all(&other)?;
     }
 
-    // From the backup that is older than the tablespace: another server's files are not overwritten.
+    // A restore of the backup that predates the tablespace must not overwrite another server's files.
     let others = shop.fast.join("PG_1_1");
     lab.servers_run_as().make_dir(&others)?;
     rescue.restore(&["--backup", before["id"].as_str().unwrap_or_default()])?;
@@ -268,7 +268,7 @@ async fn a_tablespace_goes_back_with_the_cluster_and_is_copied_with_a_node() -> 
     let address = shop.cluster.node(&node).pg_address()?;
     ensure!(
         sql::value(address, CONTENT).await? == two,
-        "the rows are not those of then"
+        "the rows do not match the recovery target"
     );
     let there = shop.listing(&node)?;
     ensure!(
@@ -295,7 +295,7 @@ async fn a_tablespace_goes_back_with_the_cluster_and_is_copied_with_a_node() -> 
         .with_context(|| shop.logs())?;
     shop.all_have(&two).await?;
 
-    // One loses everything, and gets a backup or a copy.
+    // One standby loses all data, and is restored from a backup or copied.
     let lost = if shop.primary == "n3" { "n2" } else { "n3" };
     shop.cluster.node_mut(lost).power_off()?;
     fs::remove_dir_all(shop.cluster.node(lost).data_dir()?)?;
@@ -312,7 +312,7 @@ async fn a_tablespace_goes_back_with_the_cluster_and_is_copied_with_a_node() -> 
     shop.sql("INSERT INTO goods VALUES (0, 'new')").await?;
     let newest = shop.value(CONTENT).await?;
     shop.all_have(&newest).await?;
-    // A backup from before the restore is of no use to it: what it got first may have been set aside.
+    // A backup from before the restore is unusable, so the node's first attempt may have been set aside.
     let there = shop.listing(lost)?;
     let in_use: Vec<&String> = there.iter().filter(|name| !name.contains(".diverged-")).collect();
     ensure!(in_use.len() == 1 && in_use[0].starts_with("PG_"), "{there:?}");

@@ -1,4 +1,4 @@
-//! Stock PostgreSQL follows every promotion when it restores from an archive that the operator manages.
+//! Tests that stock PostgreSQL follows every promotion when it restores from an archive that the operator manages.
 
 use crate::plain::Plain;
 use crate::scene::{RECOVERY, in_sync, until_value};
@@ -98,7 +98,7 @@ fn cp_from(archive: &Path) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pgbackrest_restores_across_a_switchover_and_a_failover() -> Result<()> {
     let lab = Lab::new()?;
-    // Debian's pgBackRest knows Debian's PostgreSQL.
+    // Use the oldest version, because Debian's pgBackRest supports Debian's own PostgreSQL.
     let bin_dir = binaries::postgres_bin_dirs()?.remove(0);
     let tool = format!(
         "pgbackrest --no-config --stanza=main --log-level-file=off --repo1-path={0} --lock-path={0}/lock",
@@ -159,7 +159,8 @@ async fn gaps_that_an_earlier_release_left_are_repaired_without_blocking_the_arc
         ensure!(failed == "0", "a file was archived twice");
     }
 
-    // As release 869b924 leaves it, except that ID 7 is in the archive, and the primary lacks the file for ID 6.
+    // Recreate the state that release 869b924 leaves, except that ID 7 is in the archive and the primary lacks the file
+    // for ID 6.
     let name = cluster.primary().await?;
     let primary = cluster.node_mut(&name);
     primary.sql("ALTER ROLE pgctl_replication RESET ALL").await?;

@@ -1,4 +1,5 @@
-//! Two repositories: both get everything, one is mended from the other, and either is enough.
+//! Tests two repositories: both receive everything, one can be repaired from the other, and either suffices for a
+//! restore.
 
 use crate::archive::{Rescue, archived_up_to_now, place};
 use crate::scene::with_goods;
@@ -8,7 +9,7 @@ use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Every object below a folder that has `word` in its name, by its path below it.
+/// Returns the relative paths of all objects below `folder` whose path contains `word`.
 fn objects(folder: &Path, word: &str) -> Result<Vec<PathBuf>> {
     let mut folders = vec![folder.to_owned()];
     let mut found = Vec::new();
@@ -60,7 +61,7 @@ async fn what_one_repository_lost_is_taken_from_the_other() -> Result<()> {
         .await?;
     }
 
-    // A segment is lost, a part is damaged.
+    // Delete a segment and damage a backup part.
     let segments = objects(&near, "/wal/")?;
     let segment = near.join(&segments[segments.len() - 2]);
     fs::remove_file(&segment)?;
@@ -95,7 +96,7 @@ async fn what_one_repository_lost_is_taken_from_the_other() -> Result<()> {
         .pgctl_ok(&["backup", "verify", "--config", &config])
         .await?;
 
-    // The near one is gone with all the machines.
+    // The main repository is lost together with the machine.
     cluster.node_mut(&primary).power_off()?;
     fs::remove_dir_all(&near)?;
     let rescue = Rescue::new(&lab, &cluster, "bare").await?;

@@ -19,7 +19,7 @@ fn supports_workload(released: &Path) -> bool {
     !released.ends_with(FIRST_RELEASE) && !released.ends_with("869b924")
 }
 
-/// The binaries of a release: the subdirectory `commit` of `PGCTL_TEST_RELEASED`.
+/// Returns the directory with a release's binaries: the subdirectory `commit` of `PGCTL_TEST_RELEASED`.
 fn released(commit: &str) -> Option<PathBuf> {
     let dir = std::env::var_os("PGCTL_TEST_RELEASED").map(|dir| Path::new(&dir).join(commit));
     if dir.is_none() {
@@ -28,8 +28,8 @@ fn released(commit: &str) -> Option<PathBuf> {
     dir
 }
 
-/// Ends the agent of a node, and starts the one of `programs` (today's: `None`) in its place, as a package's upgrade does. The
-/// server of a standby is not touched by it.
+/// Replaces a node's agent with the one in `programs`, or with the current build if that is `None`, as a package
+/// upgrade would. A standby's server must keep running.
 async fn replace_agent(scene: &mut Scene, name: &str, programs: Option<&Path>) -> Result<()> {
     let is_standby = scene.cluster.primary().await? != name;
     let node = scene.cluster.node_mut(name);
@@ -43,7 +43,7 @@ async fn replace_agent(scene: &mut Scene, name: &str, programs: Option<&Path>) -
     let node = scene.cluster.node_mut(name);
     node.programs = programs.map(Path::to_owned);
     node.start().await?;
-    // Whoever is lost next, there is somebody to take over.
+    // Wait until a failover is possible again before continuing.
     scene.cluster.wait_all_in_sync(RECOVERY).await?;
     let now = scene.cluster.node(name).postmaster_pid();
     ensure!(
@@ -53,7 +53,7 @@ async fn replace_agent(scene: &mut Scene, name: &str, programs: Option<&Path>) -
     Ok(())
 }
 
-/// The primary's machine loses its power; another node takes over, and it comes back.
+/// Powers off the primary, waits for a failover, and restarts the node.
 async fn lose_the_primary(scene: &mut Scene) -> Result<()> {
     let primary = scene.cluster.wait_for_primary(RECOVERY).await?;
     let off = scene.cluster.node_mut(&primary).power_off()?;
@@ -64,15 +64,15 @@ async fn lose_the_primary(scene: &mut Scene) -> Result<()> {
     agree(&scene.cluster).await
 }
 
-/// Every agent, of whichever version, has come to the same state.
+/// Waits until all agents report the same state, whatever their version.
 async fn agree(cluster: &Cluster) -> Result<()> {
-    wait_until("all agents tell the same", RECOVERY, || async {
+    wait_until("all agents report the same state", RECOVERY, || async {
         let mut told = Vec::new();
         for node in cluster.nodes() {
             let mut status = status(cluster, node.name()).await?;
             keep_only_check_ids(&mut status)?;
             for epoch in status["history"].as_array_mut().context("no history")? {
-                // Released agents do not report them.
+                // Released agents do not report the steps.
                 epoch["steps"].take();
             }
             told.push(["epoch", "timeline", "history", "sync"].map(|key| status[key].clone()));
@@ -84,7 +84,8 @@ async fn agree(cluster: &Cluster) -> Result<()> {
     .await
 }
 
-/// The first release does not store the sentences of a grant's proof, so each version words them itself.
+/// Reduces each grant's proof to its check IDs. The first release does not store the texts, so they differ between
+/// versions.
 fn keep_only_check_ids(status: &mut Value) -> Result<()> {
     for epoch in status["history"].as_array_mut().context("no history")? {
         for check in epoch["proof"].as_array_mut().context("no proof")? {
@@ -98,20 +99,20 @@ fn keep_only_check_ids(status: &mut Value) -> Result<()> {
     Ok(())
 }
 
-/// The cluster as the agent of `name` tells it.
+/// Returns the cluster status as reported by the agent of `name`.
 async fn status(cluster: &Cluster, name: &str) -> Result<Value> {
     let address = cluster.node(name).peer_address().to_string();
     let words = ["status", "-o", "json", "--endpoint", &address];
     Ok(serde_json::from_str(&cluster.pgctl_ok(&words).await?)?)
 }
 
-/// The feature level as the agent of `name` tells it, once it knows its cluster: it may have just started.
+/// Returns the feature level that the agent of `name` reports, waiting if the agent has just started.
 async fn feature_level(cluster: &Cluster, name: &str) -> Result<Value> {
     let mut told = wait_until("the agent knows its cluster", RECOVERY, || status(cluster, name)).await?;
     Ok(told["feature_level"].take())
 }
 
-/// What the released `pgctl` prints.
+/// Runs the released `pgctl` and returns its output.
 fn released_pgctl(released: &Path, cluster: &Cluster, args: &[&str]) -> Result<String> {
     let done = Command::new(released.join("pgctl"))
         .args(args)
@@ -171,7 +172,7 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
         false => None,
     };
 
-    // One standby's agent is upgraded, taken back, and upgraded again.
+    // Upgrade one standby's agent, downgrade it, and upgrade it again.
     for programs in [None, Some(released.as_path()), None] {
         replace_agent(&mut scene, &one, programs).await?;
     }
@@ -192,7 +193,7 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
     lose_the_primary(&mut scene).await?;
     replace_agent(&mut scene, &other, None).await?;
     lose_the_primary(&mut scene).await?;
-    // The last one, whichever part it has now.
+    // Upgrade the last agent, whatever its role is by now.
     replace_agent(&mut scene, &first, None).await?;
     wait_until("the feature level is the newest", RECOVERY, || async {
         let level = feature_level(&scene.cluster, &first).await?;
@@ -201,7 +202,7 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
     })
     .await?;
 
-    // The primary has just got an epoch that names data directories, and writes its first row.
+    // The primary has just been granted an epoch that identifies data directories, and may not be writable yet.
     wait_until("the released pgctl sees a primary", RECOVERY, || async {
         let said = released_pgctl(&released, &scene.cluster, &["status", "-o", "json"])?;
         let status: Value = serde_json::from_str(&said)?;
@@ -229,7 +230,7 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
     workload.verify(&scene.cluster, &primary).await
 }
 
-/// One without its state, for it could not read what the newer one has written.
+/// Checks that an old agent cannot join. Its state is removed first, because it could not read the newer agent's files.
 async fn an_old_agent_is_not_let_in(scene: &mut Scene, released: &Path) -> Result<()> {
     let primary = scene.cluster.wait_for_primary(RECOVERY).await?;
     let names = ["n1", "n2", "n3"];
@@ -243,7 +244,7 @@ async fn an_old_agent_is_not_let_in(scene: &mut Scene, released: &Path) -> Resul
     std::fs::rename(&state_dir, state_dir.with_extension("aside"))?;
     node.programs = Some(released.to_owned());
     node.start().await?;
-    wait_until("it says why it is not let in", RECOVERY, || async {
+    wait_until("the old agent logs why it is rejected", RECOVERY, || async {
         let log = node.log_tail(20);
         ensure!(log.contains("is too old for"), "{log}");
         Ok(())
@@ -258,7 +259,8 @@ async fn an_old_agent_is_not_let_in(scene: &mut Scene, released: &Path) -> Resul
     Ok(())
 }
 
-/// Not a test: makes what `agent/tests/released` holds, with the released programs alone, in the folder PGCTL_TEST_FIXTURES.
+/// Generates the fixtures in `agent/tests/released`, using only the released binaries. Writes to the directory
+/// `PGCTL_TEST_FIXTURES`. This is not a test.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "makes fixtures"]
 async fn what_the_released_version_writes() -> Result<()> {
@@ -326,7 +328,8 @@ async fn what_the_released_version_writes() -> Result<()> {
     scene.cluster.node_mut(&other).start().await?;
     scene.cluster.wait_for_primary(RECOVERY).await?;
     drop(scene.writer.stop().await);
-    // It writes one after 2,000 entries; a setting that stays as it is makes none.
+    // The agent writes a snapshot after 2,000 entries. Each value must differ, because an unchanged setting adds no
+    // entry.
     let snapshot = state_dir.join("raft.snapshot");
     for bytes in 2_000_001.. {
         if snapshot.exists() {

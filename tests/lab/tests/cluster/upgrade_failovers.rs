@@ -1,4 +1,4 @@
-//! Machines die while the database is on its way to another major version.
+//! Tests failovers during a major upgrade.
 
 use crate::scene::{RECOVERY, Scene};
 use crate::upgrade_rig::{
@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Lab, Mono, sql, verify, wait_until};
 use std::net::SocketAddr;
 
-/// Rows whose copy takes long enough to be interrupted.
+/// Creates enough rows that their copy can be interrupted.
 const MANY: &str = "CREATE TABLE goods (id int PRIMARY KEY, note text);
 INSERT INTO goods SELECT n, repeat('x', 200) FROM generate_series(1, 400000) n;
 ALTER TABLE lab_writes REPLICA IDENTITY FULL;";
@@ -32,7 +32,7 @@ async fn the_old_cluster_fails_over_during_the_copy_and_the_new_one_while_it_ser
     led(&scene, "cutover", "switched").await?;
     let serving = writable(&all).await?;
     ensure!(news.contains(&serving), "clients are still at {serving}");
-    // At once: its standby has the way back's slot before clients change sides.
+    // Fail over immediately. The standby must have the reverse replication slot before the cutover.
     let fallen = node_of(&scene, serving)?;
     scene.cluster.node_mut(&fallen).power_off()?;
     scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
@@ -91,7 +91,8 @@ async fn the_old_cluster_fails_over_while_the_new_one_is_built_and_while_it_wait
     Ok(())
 }
 
-/// Its machine has no power until another server takes writes. That one has everything, although it may have fallen itself a moment ago.
+/// Powers off the primary until another server accepts writes. Waits for all nodes to be in sync first, because the
+/// standby may have just restarted.
 async fn the_primary_falls(scene: &mut Scene) -> Result<()> {
     let fallen = scene.cluster.wait_all_in_sync(RECOVERY).await?;
     scene.cluster.node_mut(&fallen).power_off()?;
@@ -99,7 +100,7 @@ async fn the_primary_falls(scene: &mut Scene) -> Result<()> {
     scene.cluster.node_mut(&fallen).start().await
 }
 
-/// The machine on which that server runs.
+/// Returns the name of the node on which `server` runs.
 fn node_of(scene: &Scene, server: SocketAddr) -> Result<String> {
     let mut nodes = scene.cluster.data_nodes();
     let found = nodes.find(|node| node.pg_address().is_ok_and(|own| own.ip() == server.ip()));

@@ -1,4 +1,5 @@
-//! Everything that is not a row moves with the clients, or is named. `pg_dumpall` is the judge.
+//! Tests that a major upgrade migrates or reports every object that is not a table row. The clusters are compared with
+//! `pg_dumpall`.
 
 use crate::archive::{incarnations, place};
 use crate::scene::{RECOVERY, Scene, until_value};
@@ -74,7 +75,8 @@ async fn run(server: SocketAddr, statements: &[(&str, &str)]) -> Result<()> {
     Ok(())
 }
 
-/// The lines of the new version's `pg_dumpall`, without the test's writer, the agents' objects and the accepted loss.
+/// Returns the lines of the new version's `pg_dumpall`, without the test's writer, the agents' objects and the accepted
+/// loss.
 async fn dump(programs: &Path, server: SocketAddr) -> Result<BTreeSet<String>> {
     let output = tokio::process::Command::new(programs.join("pg_dumpall"))
         .args([
@@ -227,7 +229,7 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
     let expired: Value = serde_json::from_str(&scene.cluster.pgctl_ok(&expire).await?)?;
     ensure!(expired[0]["deleted"]["backups"][0].is_string(), "{expired}");
 
-    // The files of the nodes still name the old version.
+    // Restart every node. Their `node.toml` files still name the old version.
     for name in scene.cluster.names() {
         scene.cluster.node_mut(&name).power_off()?;
     }
@@ -273,7 +275,7 @@ async fn the_plan_names_tables_that_would_break_and_the_status_names_one_that_ha
         );
     }
     sql::query(primary, "DROP SCHEMA bad CASCADE").await?;
-    // Version 17 has removed this function.
+    // Version 17 removed this function.
     let removed = "CREATE VIEW writes AS SELECT pg_stat_get_buf_written_backend();
                    CREATE ROLE tester LOGIN PASSWORD 'secret'; GRANT ALL ON a TO tester";
     sql::query(primary, removed).await?;
@@ -355,7 +357,7 @@ async fn the_plan_names_tables_that_would_break_and_the_status_names_one_that_ha
     on_the_subscriber("DELETE FROM a")?;
     until_failing(0).await?;
 
-    // An error that lasts pauses the upgrade.
+    // A persistent error pauses the upgrade.
     on_the_subscriber("INSERT INTO a VALUES (2)")?;
     sql::query(primary, "INSERT INTO a VALUES (2)").await?;
     wait_until("replication is stopped", RECOVERY, || async {

@@ -1,4 +1,4 @@
-//! Another major version, and clients of PgBouncer that notice nothing but a wait.
+//! Tests that PgBouncer's clients see only a delay during a major upgrade.
 
 use crate::neighbours::Clients;
 use crate::scene::{RECOVERY, Scene};
@@ -21,7 +21,8 @@ async fn clients_of_a_pooler_wait_for_pg_upgrade() -> Result<()> {
     there(&["--pg-upgrade"], "ready", &[("cutover", "switched")]).await
 }
 
-/// Starts an upgrade in that way, and has clients led from side to side when it is in that phase.
+/// Starts an upgrade with the options `way`, waits for the phase `ready`, and then runs each cutover or rollback in
+/// `orders`.
 async fn there(way: &[&str], ready: &str, orders: &[(&str, &str)]) -> Result<()> {
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;

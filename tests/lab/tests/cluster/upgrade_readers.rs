@@ -1,4 +1,4 @@
-//! Another major version, and somebody who asks for changes of rows now and then, as a reader does that is started by a timer.
+//! Tests a major upgrade with a logical replication consumer that only polls its slot occasionally.
 
 use crate::scene::{RECOVERY, Scene};
 use crate::upgrade_rig::{led, new_servers, start, status, two_versions, until_phase};
@@ -11,10 +11,10 @@ use std::time::Duration;
 const SLOTS: &str = "SELECT string_agg(slot_name, ', ' ORDER BY slot_name) FROM pg_replication_slots \
     WHERE slot_name = 'polled' OR slot_name LIKE 'upgrade_reader%'";
 
-/// His own rhythm: nothing is waited for.
+/// The consumer's polling interval.
 const ASKS_EVERY: Duration = Duration::from_millis(200);
 
-/// The rows of `notes` that he had not read.
+/// Consumes the slot, and returns the new rows of `notes`.
 async fn read(server: SocketAddr) -> Result<BTreeSet<String>> {
     let changes = "SELECT substring(data FROM 'word.text.:''(.*)''') \
         FROM pg_logical_slot_get_changes('polled', NULL, NULL) WHERE data LIKE 'table public.notes: INSERT%'";
@@ -48,7 +48,7 @@ async fn a_reader_who_is_not_connected_misses_nothing() -> Result<()> {
     let make = "SELECT pg_create_logical_replication_slot('polled', 'test_decoding')";
     sql::query(old, make).await?;
     write(old, "first").await?;
-    wait_until("the cutover is refused for him", RECOVERY, || async {
+    wait_until("the lagging slot blocks the cutover", RECOVERY, || async {
         let refused = scene.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
         let why = String::from_utf8_lossy(&refused.stderr).into_owned();
         let told =
@@ -58,7 +58,7 @@ async fn a_reader_who_is_not_connected_misses_nothing() -> Result<()> {
     })
     .await?;
 
-    // From now on he asks often enough, and tries again when he is sent away.
+    // From now on the consumer polls regularly, and retries after a disconnect.
     let mut seen = BTreeSet::new();
     let asks = async {
         loop {
@@ -73,12 +73,12 @@ async fn a_reader_who_is_not_connected_misses_nothing() -> Result<()> {
     ensure!(seen.contains("first"), "{seen:?}");
 
     let there = || async { sql::value(new_server, SLOTS).await };
-    let slots = wait_until("the new version lets clients in", RECOVERY, there).await?;
+    let slots = wait_until("the new cluster accepts clients", RECOVERY, there).await?;
     ensure!(slots == "polled", "{slots}");
     write(new_server, "second").await?;
-    // He never comes to the new version, and clients go back all the same.
+    // The consumer never connects to the new cluster. A rollback must work anyway.
     led(&scene, "rollback", "following").await?;
-    wait_until("he reads what was written meanwhile", RECOVERY, || async {
+    wait_until("the consumer reads the new cluster's changes", RECOVERY, || async {
         let seen = read(old).await?;
         ensure!(seen.contains("second"), "{seen:?}");
         Ok(())

@@ -1,4 +1,4 @@
-//! What tests of major upgrades have in common.
+//! Shared helpers for the major upgrade tests.
 
 use crate::scene::{RECOVERY, Scene};
 use anyhow::{Context, Result, ensure};
@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-/// Two data nodes and a witness of the version in `old`, which can be followed by logical replication.
+/// Configures two data nodes and a witness with the binaries in `old`, ready for logical replication.
 pub fn before_an_upgrade(cluster: ClusterBuilder, old: &Path) -> ClusterBuilder {
     cluster
         .postgres(old)
@@ -21,7 +21,7 @@ pub fn before_an_upgrade(cluster: ClusterBuilder, old: &Path) -> ClusterBuilder 
         .parameter("wal_level", "logical")
 }
 
-/// Begins an upgrade to the version whose programs are in `new`, in that `way`.
+/// Starts an upgrade to the binaries in `new`, with the additional options `way`.
 pub async fn start(scene: &Scene, new: &Path, way: &[&str]) -> Result<()> {
     let (to, bin_dir) = (
         binaries::major_version(new).to_string(),
@@ -31,14 +31,15 @@ pub async fn start(scene: &Scene, new: &Path, way: &[&str]) -> Result<()> {
     scene.cluster.pgctl_ok(&[&start, way].concat()).await.map(drop)
 }
 
-/// Puts clients that know the servers of both versions in the place of those that know the old ones; what these have seen.
+/// Replaces the fixture's writer with one that connects to `servers`, and returns the old writer's history.
 pub async fn clients_know(scene: &mut Scene, servers: &[SocketAddr]) -> Result<History> {
     let writer = clients_of(servers, 100);
     writer.wait_for_acks(50, RECOVERY).await?;
     Ok(std::mem::replace(&mut scene.writer, writer).stop().await)
 }
 
-/// Clients that know the servers of both versions. `first`: their numbers begin there, so that rows of several writers can be told apart.
+/// Starts a writer for the servers of both clusters. Its client numbers start at `first`, to distinguish its rows from
+/// those of other writers.
 pub fn clients_of(servers: &[SocketAddr], first: u32) -> Writer {
     let options = WriterOptions {
         first_client: first,
@@ -81,7 +82,7 @@ pub async fn led(scene: &Scene, order: &str, phase: &str) -> Result<String> {
     Ok(output)
 }
 
-/// The programs of the oldest and of the newest version that is here.
+/// Returns the binary directories of the oldest and the newest installed version.
 pub fn two_versions() -> Result<(PathBuf, PathBuf)> {
     let dirs = binaries::postgres_bin_dirs()?;
     let newest = dirs.last().context("there is none")?;
@@ -89,7 +90,7 @@ pub fn two_versions() -> Result<(PathBuf, PathBuf)> {
     Ok((dirs[0].clone(), newest.clone()))
 }
 
-/// Gives every server's WAL a disk of its own, or a folder that stands for one. To be done before the first start.
+/// Gives each server a separate WAL directory, which stands in for a separate disk. Call this before the first start.
 pub fn wal_has_a_disk(lab: &Lab, cluster: &mut Cluster) -> Result<()> {
     for name in cluster.names() {
         let node = cluster.node_mut(&name);
@@ -102,7 +103,7 @@ pub fn wal_has_a_disk(lab: &Lab, cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// How many data directories have their WAL there, of each data node.
+/// Returns, for each data node, how many data directories keep their WAL in its separate WAL directory.
 pub fn wal_on_its_disk(cluster: &Cluster) -> Result<Vec<usize>> {
     let folders = cluster.data_nodes().map(|node| node.host().dir().join("wal"));
     folders
@@ -110,13 +111,14 @@ pub fn wal_on_its_disk(cluster: &Cluster) -> Result<Vec<usize>> {
         .collect()
 }
 
-/// Where the new cluster's servers are, beside these.
+/// Returns the addresses of the new cluster's servers, given those of the old one.
 pub fn new_servers(olds: &[SocketAddr]) -> Vec<SocketAddr> {
     let further = |old: &SocketAddr| SocketAddr::new(old.ip(), old.port() + 1);
     olds.iter().map(further).collect()
 }
 
-/// The one server that takes writes of clients at these addresses, by its own address. A forwarded port leads to it too.
+/// Returns the real address of the only server that accepts writes through these addresses. Forwarded ports are
+/// resolved.
 pub async fn writable(servers: &[SocketAddr]) -> Result<SocketAddr> {
     let mut found = BTreeSet::new();
     for server in servers {
@@ -129,16 +131,17 @@ pub async fn writable(servers: &[SocketAddr]) -> Result<SocketAddr> {
     found.pop_first().context("there is one")
 }
 
-/// What the agents said last, those of the new cluster too.
+/// Returns the tails of the agents' logs, including those of the new cluster.
 pub fn logs(scene: &Scene) -> String {
     let nodes = scene.cluster.nodes().iter();
     let logs = nodes.map(|node| format!("--- {}\n{}", node.name(), node.log_tail(60)));
     logs.collect::<Vec<_>>().join("\n")
 }
 
-/// The programs in `real`, of which `name` runs these lines of a shell once it has done its work.
+/// Returns a copy of the binary directory `real`, in which `name` is a wrapper that runs the shell code `then` after
+/// the program succeeds.
 pub fn programs_with(folder: &Path, real: &Path, name: &str, then: &str) -> Result<PathBuf> {
-    // As packages lay them out: the folder's name tells the version.
+    // Use the packages' layout, in which the directory name gives the version.
     let version = binaries::major_version(real).to_string();
     let programs = folder.join(version).join("bin");
     std::fs::create_dir_all(&programs)?;

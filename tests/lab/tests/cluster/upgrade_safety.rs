@@ -1,4 +1,4 @@
-//! Clients move between versions only to a cluster that has every acknowledged row and the same database settings.
+//! Tests that clients switch only to a cluster that has every acknowledged row and the same database settings.
 
 use crate::scene::{RECOVERY, Scene, refused, until_value};
 use crate::upgrade_rig::{
@@ -71,7 +71,7 @@ async fn subscriber_loses_rows(
     cluster.node_mut(name).start().await
 }
 
-/// The old primary is on n2, and the new one on n1.
+/// Starts an upgrade whose old primary is on n2 and whose new primary is on n1.
 async fn following_across_nodes(lab: &Lab, old: &Path, new: &Path) -> Result<(Scene, SocketAddr)> {
     let scene = Scene::start(lab, "gap", |cluster| before_an_upgrade(cluster, old)).await?;
     scene
@@ -105,7 +105,7 @@ async fn an_asynchronous_subscriber_that_fails_over_is_copied_again() -> Result<
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let (mut scene, primary) = following_across_nodes(&lab, old, new).await?;
-    // As under heavy load, or in an upgrade that an earlier release started.
+    // Make the subscription asynchronous, as under heavy load or in an upgrade that an earlier release started.
     locally(
         &lab,
         scene.cluster.node("n1"),

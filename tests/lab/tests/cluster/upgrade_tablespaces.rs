@@ -1,4 +1,5 @@
-//! Another major version of a database that has a tablespace on a file system of its own: both versions have their files there.
+//! Tests major upgrades of a database with a tablespace on a separate file system, which holds the files of both
+//! versions.
 
 use crate::disks::in_host;
 use crate::scene::{RECOVERY, Scene};
@@ -31,7 +32,7 @@ async fn files_of_a_tablespace_are_copied_and_converted() -> Result<()> {
     there_and_back("copied", &["--copy-files"], "following", &["rollback", "--yes"]).await
 }
 
-/// The copy's server would replay that, and take the directory of the running one.
+/// The temporary server would replay `CREATE TABLESPACE` and take over the running server's directory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tablespace_that_is_made_while_files_are_copied_keeps_its_files() -> Result<()> {
     let (old, new) = &two_versions()?;
@@ -63,7 +64,8 @@ async fn a_tablespace_that_is_made_while_files_are_copied_keeps_its_files() -> R
     all_have_it(&scene, &new_servers(&olds)).await
 }
 
-/// Two data nodes and a witness, in which each machine has a file system of its own at `fast`; `None` where none can be mounted.
+/// Returns two data nodes and a witness, with a separate file system at `fast` on each data node. Returns `None` if
+/// mounting is not possible.
 pub async fn with_a_file_system(lab: &Lab, name: &str, old: &Path, fast: &Path) -> Result<Option<Cluster>> {
     lab.servers_run_as().make_dir(fast)?;
     let mut cluster = before_an_upgrade(Cluster::builder(lab, name), old).build()?;
@@ -76,7 +78,7 @@ pub async fn with_a_file_system(lab: &Lab, name: &str, old: &Path, fast: &Path) 
     Ok(Some(cluster))
 }
 
-/// Makes a tablespace there, and a table in it.
+/// Creates a tablespace at `fast` and a table in it.
 pub async fn with_goods(primary: SocketAddr, fast: &Path) -> Result<()> {
     for statement in goods_in(fast) {
         sql::query(primary, &statement).await?;
@@ -84,7 +86,7 @@ pub async fn with_goods(primary: SocketAddr, fast: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The first is not done in a transaction.
+/// Returns two separate statements, because `CREATE TABLESPACE` cannot run in a transaction.
 fn goods_in(fast: &Path) -> [String; 2] {
     let goods = "CREATE TABLE goods (id int PRIMARY KEY) TABLESPACE fast; INSERT INTO goods SELECT generate_series(1, 1000)";
     [
@@ -115,7 +117,7 @@ async fn there_and_back(name: &str, way: &[&str], ready: &str, back: &[&str]) ->
     let plan = scene.cluster.pgctl_ok(&plan).await?;
     ensure!(
         plan.contains(&format!(" in {}", fast.display())),
-        "it does not say where room is needed: {plan}"
+        "the plan does not name the tablespace's volume: {plan}"
     );
 
     start(&scene, new, way).await?;
@@ -170,7 +172,8 @@ pub async fn all_have_it(scene: &Scene, servers: &[SocketAddr]) -> Result<()> {
     all.await.with_context(|| logs(scene))
 }
 
-/// On every node the tablespace's folder has files of exactly these versions, but for those that belong to a data directory set aside.
+/// Waits until the tablespace directory on every node has files of exactly these versions, ignoring those that were set
+/// aside.
 async fn has_files_of(scene: &Scene, fast: &Path, versions: &[u32]) -> Result<()> {
     let folder = fast.to_str().context("a path of ours")?;
     let wanted: Vec<String> = versions.iter().map(u32::to_string).collect();
@@ -180,7 +183,7 @@ async fn has_files_of(scene: &Scene, fast: &Path, versions: &[u32]) -> Result<()
         || async {
             for node in scene.cluster.data_nodes() {
                 let said = in_host(node, "ls", &["-A", folder])?;
-                // `PG_15_202209061`, and whatever else is left there.
+                // The entries have names like `PG_15_202209061`. Any other name is kept as is, and fails the check.
                 let there = said.lines().filter(|name| !name.contains('.'));
                 let there: Vec<&str> = there.map(|name| name.split('_').nth(1).unwrap_or(name)).collect();
                 ensure!(there == wanted, "{}: {said}", node.name());

@@ -1,4 +1,4 @@
-//! One cluster goes through two major upgrades, by different methods.
+//! Tests two consecutive major upgrades of one cluster, with different methods.
 
 use crate::scene::Scene;
 use crate::upgrade_rig::{before_an_upgrade, is_replaced_by, led, logs, start, until_phase, writable};
@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Lab, binaries, sql, verify};
 use std::path::PathBuf;
 
-/// More tables than the rate limit allows requests, and extensions whose updates add members.
+/// Creates more tables than the rate limit allows requests, and extensions whose updates add member objects.
 const SCHEMA: &str = "ALTER TABLE lab_writes REPLICA IDENTITY FULL; CREATE EXTENSION pg_stat_statements; CREATE EXTENSION btree_gist;
     DO $$ BEGIN FOR n IN 1..150 LOOP EXECUTE format('CREATE TABLE t%s (id int PRIMARY KEY)', n); END LOOP; END $$";
 
@@ -55,7 +55,7 @@ async fn both_file_methods_work_from_17_with_a_logical_slot_and_a_raised_limit()
     cluster.start().await?;
     cluster.wait_for_primary(crate::scene::RECOVERY).await?;
     let address = cluster.node("n1").pg_address()?;
-    // PostgreSQL 17 rejects ALTER SYSTEM under the agent, but an adopted server brings this file.
+    // PostgreSQL 17 rejects `ALTER SYSTEM` under the agent, but an adopted server can already have this file.
     let auto = cluster.node("n1").data_dir()?.join("postgresql.auto.conf");
     std::fs::write(auto, "max_locks_per_transaction = 200\n")?;
     cluster.node_mut("n1").power_off()?;

@@ -1,4 +1,5 @@
-//! What the archive does by itself: it lets go of WAL when it must, and reads, mends, expires and dumps by schedule.
+//! Tests automatic repository maintenance: discarding WAL at the queue limit, and scheduled verification, repair,
+//! expiration and dumps.
 
 use crate::archive::{archived_up_to_now, newest_segment, place};
 use crate::orders::events;
@@ -10,7 +11,7 @@ use serde_json::Value;
 use std::fs;
 use std::time::Duration;
 
-/// Until the minute comes round, and a machine that is busy has done it all.
+/// Long enough for the next full minute to start and for a busy machine to finish the jobs.
 const DONE_WITHIN: Duration = Duration::from_secs(300);
 
 async fn json(cluster: &Cluster, words: &[&str]) -> Result<Value> {
@@ -43,21 +44,21 @@ async fn a_queue_with_a_limit_leaves_a_hole_that_everybody_knows_of_and_a_backup
         let value = line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
         value.map_or(0, |value| value as u64)
     };
-    wait_until("the oldest are given up", RECOVERY, || async {
+    wait_until("the oldest segments are discarded", RECOVERY, || async {
         let page = cluster.node(&primary).http("/metrics").await?.body;
         ensure!(metric(&page, "pgctl_archive_given_up_segments") > 0, "none yet");
         ensure!(metric(&page, "pgctl_archive_ready_files") <= 17, "too many wait");
         Ok(())
     })
     .await?;
-    wait_until("it is told", RECOVERY, || async {
+    wait_until("the discarded WAL is reported", RECOVERY, || async {
         ensure!(!events(&cluster, "wal-given-up").await?.is_empty(), "not yet");
         Ok(())
     })
     .await?;
     let config = cluster.config_of("n1");
-    // The other repository has got all of it all the same.
-    wait_until("the near one has no hole", RECOVERY, || async {
+    // The other repository has received all WAL regardless.
+    wait_until("the local repository has no gap", RECOVERY, || async {
         cluster
             .pgctl_ok(&["wal", "holes", "--config", &config])
             .await
@@ -65,7 +66,7 @@ async fn a_queue_with_a_limit_leaves_a_hole_that_everybody_knows_of_and_a_backup
     })
     .await?;
     far.behave();
-    let done = wait_until("a full backup was taken, as ordered", RECOVERY, || async {
+    let done = wait_until("the requested full backup is complete", RECOVERY, || async {
         let shown = cluster
             .pgctl_ok(&["backup", "schedule", "show", "-o", "json"])
             .await?;
@@ -91,8 +92,9 @@ async fn a_queue_with_a_limit_leaves_a_hole_that_everybody_knows_of_and_a_backup
     let holes: Value = serde_json::from_slice(&holes.stdout)?;
     let why = holes["holes"][0]["given_up"].as_str().unwrap_or_default();
     ensure!(why.contains("wal_queue_max_bytes"), "{holes}");
-    // What came after it is whole, and is restored from the new backup. What was given up last is noted a few seconds later.
-    wait_until("all that is missing is known", RECOVERY, || async {
+    // The WAL after the gap is intact and restorable from the new backup. The last discarded segments are recorded a
+    // few seconds later.
+    wait_until("every gap is recorded as discarded", RECOVERY, || async {
         let verified = cluster.pgctl(&["backup", "verify", "--config", &config]).await?;
         ensure!(verified.status.success(), "{verified:?}");
         Ok(())
@@ -115,7 +117,7 @@ async fn a_backup_whose_wal_was_given_up_makes_way_for_the_next_one() -> Result<
         .pgctl_ok(&["config", "set", "wal_queue_max_bytes=268435456"])
         .await?;
     archived_up_to_now(&cluster, &primary).await?;
-    // The copy gets there, and its WAL does not.
+    // The store accepts the backup's files, but not its WAL.
     far.script(
         |call| match call.asked == Asked::Put && call.key.contains("/wal/") {
             true => Act::Refuse(507),
@@ -134,7 +136,7 @@ async fn a_backup_whose_wal_was_given_up_makes_way_for_the_next_one() -> Result<
         sql::query(address, &format!("INSERT INTO filler VALUES ({n})")).await?;
         sql::query(address, "SELECT pg_switch_wal()").await?;
     }
-    wait_until("it gives up", DONE_WITHIN, || async {
+    wait_until("the backup fails", DONE_WITHIN, || async {
         let why = events(&cluster, "backup-failed").await?.join("; ");
         ensure!(
             why.contains("can never be restored") && why.contains("discarded by"),
@@ -168,7 +170,7 @@ async fn a_backup_whose_wal_was_given_up_makes_way_for_the_next_one() -> Result<
     ensure!(newest["state"] == "complete", "{done}: {listed:?}");
     ensure!(
         listed[0]["state"] != "complete",
-        "the hole is in the first one: {listed:?}"
+        "the first backup should be incomplete: {listed:?}"
     );
     Ok(())
 }
@@ -198,7 +200,7 @@ async fn retention_reading_and_dumps_are_done_by_schedule() -> Result<()> {
     }
     sql::query(address, "CREATE TABLE filler (n int)").await?;
     archived_up_to_now(&cluster, &primary).await?;
-    // One segment is lost everywhere, and one that came later is damaged in one place.
+    // One segment is lost in both repositories, and a later one is damaged in only one.
     let lost = newest_segment(&near)?;
     let name = lost.file_name().and_then(|name| name.to_str());
     let name = name.context("a name")?.to_owned();
@@ -247,7 +249,7 @@ async fn retention_reading_and_dumps_are_done_by_schedule() -> Result<()> {
         Ok(alarms)
     })
     .await?;
-    // What another one has is mended; what nobody has is told.
+    // The segment with an intact copy is repaired, and the lost one is reported.
     ensure!(
         alarms[0].contains("1 repaired") && alarms[0].contains("1 failed verification"),
         "{alarms:?}"
@@ -261,7 +263,7 @@ async fn retention_reading_and_dumps_are_done_by_schedule() -> Result<()> {
     let listed = json(&cluster, &["backup", "list", "-o", "json", "--config", &config]).await?;
     ensure!(
         listed.as_array().is_some_and(|all| all.len() == 1),
-        "the older one stays: {listed}"
+        "the older backup was not expired: {listed}"
     );
     let dumps = json(&cluster, &["dump", "list", "-o", "json", "--config", &config]).await?;
     ensure!(dumps.as_array().is_some_and(|all| all.len() >= 2), "{dumps}");
@@ -284,7 +286,7 @@ async fn a_segment_that_lies_damaged_under_its_name_is_put_right_and_told() -> R
     ensure!(!path.exists(), "{next} is archived already");
     fs::write(&path, "pgctl-object 1 half a head")?;
     archived_up_to_now(&cluster, &primary).await?;
-    let told = wait_until("it is told", RECOVERY, || async {
+    let told = wait_until("the repair is reported", RECOVERY, || async {
         let told = events(&cluster, "wal-mended").await?;
         told.first().cloned().context("not yet")
     })

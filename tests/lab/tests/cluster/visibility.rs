@@ -1,4 +1,5 @@
-//! A command returns only when the next command sees its effect, at any agent. These tests must not wait or retry.
+//! Tests that a command returns only when the next command can see its effect, at any agent. These tests must not wait
+//! or retry.
 
 use crate::scene::{in_sync, refused};
 use anyhow::{Context, Result};

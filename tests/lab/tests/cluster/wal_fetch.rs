@@ -1,4 +1,5 @@
-//! Standbys that fetch WAL: one that fell behind comes back without a copy, and a store that hangs holds nobody up.
+//! Tests WAL fetching by standbys: a lagging standby catches up without a reinitialization, and a hung store blocks
+//! nothing.
 
 use crate::archive::{archived_up_to_now, newest_segment, place};
 use crate::orders::events;
@@ -58,8 +59,8 @@ async fn a_standby_whose_wal_is_gone_on_the_primary_comes_back_by_the_archive() 
             let address = scene.cluster.node(name).pg_address()?;
             let folder = scene.cluster.node(name).data_dir()?.join("pg_wal");
             wait_until(&format!("{name} has removed {segment}"), RECOVERY, || async {
-                // A standby lets go behind the newest checkpoint that it has replayed, and what its slots may keep is counted from
-                // there.
+                // A standby removes WAL relative to the newest checkpoint that it has replayed, and its slots' limit is
+                // counted from there.
                 fill_a_segment().await?;
                 for address in [primary, address] {
                     sql::query(address, "CHECKPOINT").await?;
@@ -72,7 +73,7 @@ async fn a_standby_whose_wal_is_gone_on_the_primary_comes_back_by_the_archive() 
         Ok(())
     };
     let_go(&begun_at).await?;
-    // One that it will need is damaged in the repository that is asked first.
+    // Damage a required segment in the repository that is tried first.
     let folder = newest_segment(&repository)?
         .parent()
         .context("a folder")?
@@ -86,7 +87,7 @@ async fn a_standby_whose_wal_is_gone_on_the_primary_comes_back_by_the_archive() 
         .position(|name| name.ends_with(&begun_at))
         .context("it is archived")?;
     let needed = &names[begun + 3];
-    // Nodes are asked before repositories.
+    // Peers are tried before repositories, so the segment must be gone from them.
     let name = needed.file_name().and_then(|name| name.to_str());
     let_go(name.context("a name")?).await?;
     let mut damaged = fs::read(needed)?;
@@ -95,7 +96,7 @@ async fn a_standby_whose_wal_is_gone_on_the_primary_comes_back_by_the_archive() 
     fs::write(needed, &damaged)?;
     scene.cluster.node_mut(&late).start().await?;
     scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    wait_until("whoever found it damaged has mended it", RECOVERY, || async {
+    wait_until("the damaged segment is repaired", RECOVERY, || async {
         ensure!(
             fs::read(needed).is_ok_and(|now| now != damaged),
             "it is as it was"
@@ -114,7 +115,7 @@ async fn a_standby_whose_wal_is_gone_on_the_primary_comes_back_by_the_archive() 
     );
     let log = fs::read_to_string(scene.cluster.node(&late).log_path())?;
     let copies = log.matches("started job=\"base backup\"").count();
-    ensure!(copies == 1, "it was copied anew: {copies} copies in all");
+    ensure!(copies == 1, "the standby was reinitialized: {copies} copies in total");
     scene.end().await?;
     Ok(())
 }
@@ -123,7 +124,7 @@ async fn a_standby_whose_wal_is_gone_on_the_primary_comes_back_by_the_archive() 
 async fn a_store_that_hangs_does_not_hold_a_failover_up() -> Result<()> {
     let lab = Lab::new()?;
     let repository = place(&lab)?;
-    // It takes every connection and never says a word.
+    // This listener accepts every connection and never responds.
     let hung = TcpListener::bind((lab.our_address(), 0))?;
     let cluster = Cluster::builder(&lab, "hungstore")
         .timing("lan-fast")
@@ -135,11 +136,11 @@ async fn a_store_that_hangs_does_not_hold_a_failover_up() -> Result<()> {
     let off: Mono = scene.cluster.node_mut(&first).power_off()?;
     let second = scene.writable_after(off).await?;
     ensure!(second != first, "a node without power cannot be the primary");
-    // The other standby follows the new primary: two of three are enough for commits to go on.
+    // The other standby follows the new primary, which is enough for commits to continue.
     scene.writer.wait_for_acks(50, RECOVERY).await?;
     let history = written(scene.writer).await?;
     check(&scene.cluster, &second, &history).await?;
-    // The failover completed without any response from the store. The agent's `archive_alone` tests show that a
+    // The failover completed without any response from the store. The agent's `archive_standalone` tests show that a
     // standby's requests do not wait for a store timeout either.
     hung.set_nonblocking(true)?;
     hung.accept().context("no agent connected to the store")?;
@@ -167,7 +168,7 @@ async fn a_node_that_lost_its_data_is_restored_from_a_backup() -> Result<()> {
         "{told:?}\n{}",
         scene.cluster.node(&lost).log_tail(30)
     );
-    // Without a repository that can be read it is another standby's turn.
+    // Without a readable repository, the node is copied from another standby.
     scene.cluster.node_mut(&lost).power_off()?;
     fs::remove_dir_all(scene.cluster.node(&lost).data_dir()?)?;
     fs::rename(&repository, repository.with_extension("away"))?;
@@ -200,7 +201,7 @@ async fn a_rewind_fetches_wal_that_its_node_has_recycled() -> Result<()> {
     let first = scene.first.clone();
     let address = scene.cluster.node(&first).pg_address()?;
     let newest = "SELECT pg_walfile_name(pg_current_wal_lsn())";
-    // The last checkpoint that both lines have is a few segments before the fork.
+    // The last common checkpoint is a few segments before the timelines diverge.
     sql::query(address, "CHECKPOINT").await?;
     let from = sql::value(address, newest).await?;
     for _ in 0..3 {
@@ -210,7 +211,7 @@ async fn a_rewind_fetches_wal_that_its_node_has_recycled() -> Result<()> {
     archived_up_to_now(&scene.cluster, &first).await?;
     let to = sql::value(address, newest).await?;
     diverge(&scene).await?;
-    // So that its own recovery begins behind the fork, and needs none of what is taken away.
+    // Make the node's crash recovery start after the divergence, so that it needs none of the removed segments.
     sql::query(address, "CHECKPOINT").await?;
     let folder = scene.cluster.node(&first).data_dir()?.join("pg_wal");
     let mut removed = 0;
@@ -228,7 +229,7 @@ async fn a_rewind_fetches_wal_that_its_node_has_recycled() -> Result<()> {
     let kept = events(&scene.cluster, "diverged-wal-kept").await?;
     ensure!(kept.len() == 1 && kept[0].starts_with(&first), "{kept:?}");
     let aside = events(&scene.cluster, "data-set-aside").await?;
-    ensure!(aside.is_empty(), "the rewind did not come off: {aside:?}");
+    ensure!(aside.is_empty(), "the rewind failed: {aside:?}");
     let status = wal_status(&scene.cluster, &first).await?;
     let fetched = |field: &str| status[field].as_u64().unwrap_or(0);
     ensure!(

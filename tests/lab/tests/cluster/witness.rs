@@ -1,4 +1,4 @@
-//! Two servers and an agent that only votes.
+//! Tests clusters with two data nodes, with and without a witness.
 
 use crate::scene::{RECOVERY, Scene};
 use anyhow::{Result, ensure};
@@ -29,7 +29,7 @@ async fn of_two_data_nodes_without_a_witness_none_takes_over_by_itself() -> Resu
     let first = scene.first.clone();
     let second = scene.others[0].clone();
     let off = scene.cluster.node_mut(&first).power_off()?;
-    // Many times what a majority would need. An answer that was under way when the power went may still be read.
+    // Wait much longer than a failover would take. Skip the first second, in which an in-flight reply may still arrive.
     let read = off.plus(Duration::from_secs(1));
     let waited = scene.writer.wait_for_ack_after(read, Duration::from_secs(10));
     ensure!(waited.await.is_err(), "one of two is no majority");
@@ -51,7 +51,7 @@ async fn strict_mode_lets_commits_wait_for_the_last_standby() -> Result<()> {
     let mut scene = Scene::start(&lab, "strict", shape).await?;
     let standby = scene.others[0].clone();
     let off = scene.cluster.node_mut(&standby).power_off()?;
-    // Longer than quorum mode would take to go on without a standby.
+    // Wait longer than quorum mode would take to continue without a standby.
     let waited = scene
         .writer
         .wait_for_ack_after(off.plus(Duration::from_secs(1)), Duration::from_secs(8));

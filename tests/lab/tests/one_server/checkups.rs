@@ -1,4 +1,5 @@
-//! `pgctl audit`, `doctor`, `ping` and `dsn` with a real server: each question has an answer there, and finds what is wrong.
+//! Tests `pgctl audit`, `doctor`, `ping` and `dsn` against a real server. Every check must run, and must detect its
+//! problem.
 
 use crate::plain::Plain;
 use anyhow::{Context, Result, ensure};
@@ -12,7 +13,7 @@ fn pgctl(args: &[&str]) -> Result<Output> {
     done.with_context(|| format!("cannot run pgctl {}", args.join(" ")))
 }
 
-/// What a command finds on the server, by id; every question must have had an answer.
+/// Runs a command against the server and returns the IDs of its findings. Fails if any check could not run.
 fn found(command: &str, server: &Plain) -> Result<BTreeSet<String>> {
     let string = format!(
         "host={} port={} user=postgres",
@@ -134,7 +135,7 @@ async fn what_is_wrong_with_a_server_is_found_and_nothing_before() -> Result<()>
     server.host.power_off()?;
     ensure!(
         pgctl(&["ping", &address])?.status.code() == Some(2),
-        "nobody is there"
+        "ping should report no response"
     );
     ensure!(
         pgctl(&["ping", "host"])?.status.code() == Some(3),

@@ -1,4 +1,4 @@
-//! What a connection string asks for, from a real server that has a certificate and wants a password.
+//! Tests connection string options against a real server with TLS and password authentication.
 
 use crate::plain::Plain;
 use anyhow::{Context, Result, ensure};
@@ -7,13 +7,13 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-/// What `pgctl audit` says of a string; `None` where it is let in.
+/// Connects with `pgctl audit`. Returns its error output, or `None` if it could connect.
 fn refused(string: &str) -> Result<Option<String>> {
     let done = Command::new(binaries::ours("pgctl")?)
         .args(["audit", string, "-o", "json"])
         .output()
         .context("cannot run pgctl")?;
-    // Only who was let in has a report, whatever stands in it.
+    // Any report, whatever its findings, means that the connection succeeded.
     let report = serde_json::from_slice::<serde_json::Value>(&done.stdout);
     let let_in = report.is_ok_and(|report| report["findings"].is_array());
     Ok((!let_in).then(|| String::from_utf8_lossy(&done.stderr).into_owned()))
@@ -74,7 +74,7 @@ async fn a_password_is_bound_to_the_certificate_and_only_the_wanted_kind_of_serv
         ("target_session_attrs=standby", Some("not in hot standby mode")),
         ("target_session_attrs=read-only", Some("session is not read-only")),
         ("password=wrong", Some("password authentication failed")),
-        // No password is asked for, so there is none that could be bound.
+        // Trust authentication has no password exchange, so channel binding is impossible.
         ("user=postgres", Some("channel binding")),
         ("sslmode=disable", Some("no encryption")),
     ] {

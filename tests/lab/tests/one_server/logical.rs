@@ -1,4 +1,4 @@
-//! `pgctl publication` and `subscription`, from one database of a server to another server's.
+//! Tests `pgctl publication` and `pgctl subscription` between two servers.
 
 use crate::plain::Plain;
 use crate::roles::pgctl;
@@ -78,7 +78,7 @@ async fn a_database_follows_another_after_a_look_at_what_would_go_wrong() -> Res
     .await?;
     let (_, said) = pgctl(&["publication", "show", &publisher])?;
     ensure!(said.contains("copy") && said.contains(" active"), "{said}");
-    // Its own would begin anew, and meet rows that are there.
+    // Without synchronization, the subscriber's sequence would restart and collide with replicated rows.
     let (done, said) = pgctl(&["subscription", "sequences", "copy", &subscriber, "--ahead", "10"])?;
     ensure!(done, "{said}");
     let next = sql::value(to.address, "SELECT nextval('goods_id_seq')").await?;

@@ -1,4 +1,4 @@
-//! Programs with one plain server, in one binary: each costs a link.
+//! Tests that need only plain PostgreSQL servers. They share one binary to save link time.
 
 mod checkups;
 mod connections;

@@ -1,4 +1,4 @@
-//! The HAProxy configuration that we ship, with real servers and health endpoints that say what they are told to.
+//! Tests the shipped HAProxy configuration with real servers and fake health endpoints.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_postgres::NoTls;
 
-/// Answers `/primary` with 200 while `primary` is set, `/replica` while it is not.
+/// Starts a fake agent that responds with 200 to `/primary` while `primary` is set, and to `/replica` otherwise.
 async fn health(primary: Arc<AtomicBool>) -> Result<(SocketAddr, JoinHandle<()>)> {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
     let address = listener.local_addr()?;

@@ -1,4 +1,4 @@
-//! `pgctl role` and `pgctl maintenance` with a real server.
+//! Tests `pgctl role` and `pgctl maintenance` against a real server.
 
 use crate::plain::Plain;
 use anyhow::{Context, Result, ensure};
@@ -61,14 +61,14 @@ async fn applications_get_what_they_need_and_no_more() -> Result<()> {
     let roles = "SELECT count(*) FROM pg_roles WHERE rolname LIKE 'shop%'";
     ensure!(
         sql::value(server.address, roles).await? == "0",
-        "it was only to show"
+        "the dry run created roles"
     );
     let (done, said) = pgctl(&["role", "apply", file, &string, "--yes"])?;
     ensure!(done, "{said}");
     let (done, said) = pgctl(&["role", "apply", file, &string, "--yes"])?;
     ensure!(done && said == "roles and privileges are up to date\n", "{said}");
 
-    // What is made later belongs to nobody alone, and everybody may do his part with it.
+    // Objects created later belong to the shared owner role, and each login has its intended privileges on them.
     let as_user = async |user: &str, statement: &str| {
         let (client, connection) = tokio_postgres::connect(&of(user), tokio_postgres::NoTls).await?;
         tokio::spawn(connection);
@@ -89,7 +89,7 @@ async fn applications_get_what_they_need_and_no_more() -> Result<()> {
         ensure!(as_user(user, statement).await.is_err(), "{user}: {statement}");
     }
 
-    // Rows that are dead, and a table that nobody has looked at.
+    // Create dead rows in a table that has never been vacuumed or analyzed.
     as_user(
         "postgres",
         "CREATE TABLE old WITH (autovacuum_enabled = off) AS SELECT 1 AS a FROM generate_series(1, 5000); DELETE FROM old",
@@ -97,7 +97,7 @@ async fn applications_get_what_they_need_and_no_more() -> Result<()> {
     .await?;
     let dead = |said: &str| said.contains("shop \"public\".\"old\"");
     let mut vacuumed = pgctl(&["maintenance", "vacuum", &string, "--database", "shop"])?;
-    // The server counts dead rows a moment later.
+    // The server's statistics show the dead rows only after a delay.
     for _ in 0..100 {
         if dead(&vacuumed.1) {
             break;

@@ -1,4 +1,4 @@
-//! A plain PostgreSQL server, to test the lab with.
+//! A plain PostgreSQL server without an agent, for tests.
 
 #![allow(dead_code, reason = "each test binary uses its own part")]
 
@@ -18,7 +18,7 @@ pub struct Plain {
 }
 
 impl Plain {
-    /// A running host called `name`, without a data directory.
+    /// Powers on a host called `name`, without creating a data directory.
     pub async fn without_data(lab: &Lab, name: &str, bin_dir: PathBuf) -> Result<Plain> {
         let mut host = lab.host(name)?;
         let address = SocketAddr::new(IpAddr::V4(host.ip()), lab.port_for(5432)?);
@@ -32,7 +32,7 @@ impl Plain {
         })
     }
 
-    /// Made by initdb and started, on a host called `name`.
+    /// Initializes and starts a server on a host called `name`.
     pub async fn new(lab: &Lab, name: &str) -> Result<Plain> {
         let mut plain = Plain::without_data(lab, name, binaries::newest_postgres()?).await?;
         let data = plain.data().display().to_string();
@@ -54,18 +54,17 @@ impl Plain {
         Ok(plain)
     }
 
-    /// Its data directory.
     pub fn data(&self) -> PathBuf {
         self.host.dir().join("data")
     }
 
-    /// Runs one of PostgreSQL's programs on the host.
+    /// Runs a PostgreSQL binary on the host.
     pub fn run(&self, program: &str, args: &[&str]) -> Result<String> {
         self.host
             .output(self.lab.servers_run_as(), &self.bin_dir.join(program), args)
     }
 
-    /// Starts it, its host too if that is off, and waits until it answers.
+    /// Starts the server, powering its host on if necessary, and waits until it accepts connections.
     pub async fn start(&mut self) -> Result<()> {
         self.host.power_on().await?;
         let data = self.data().display().to_string();

@@ -1,4 +1,4 @@
-//! Agents as process 1 of containers: without root, systemd, control groups or a configuration file.
+//! Tests agents that run as PID 1 of a container, without root, systemd, control groups or a configuration file.
 
 use super::machine::{Machine, PATIENCE};
 use super::manual::repository;

@@ -1,4 +1,5 @@
-//! A server that Debian's packages have made and that is in use becomes a cluster's primary, word for word as the page about it says.
+//! Tests adopting a Debian-packaged server that is in use, by running the commands of `docs/existing-server.md`
+//! verbatim.
 
 use super::machine::{Machine, PATIENCE};
 use super::manual::block;
@@ -10,10 +11,10 @@ const PAGE: &str = "docs/existing-server.md";
 const SECRET: &str = "/etc/pgctl/cluster.key";
 /// Prints the major version that the distribution ships.
 const VERSION: &str = "ls /usr/lib/postgresql | head -n1";
-/// The address that follows the primary.
+/// The virtual IP (VIP).
 const FOLLOWS: &str = "10.0.0.100";
 
-/// As people have set theirs: some in a file of their own, some with `ALTER SYSTEM`.
+/// Creates a server with typical customizations, some in an included file and some from `ALTER SYSTEM`.
 const IN_USE: &str = "
 rm -rf /etc/postgresql/* # this machine's own are not the test's
 pg_createcluster $version main -- --data-checksums --locale=C.UTF-8 --encoding=UTF8 >/dev/null
@@ -120,7 +121,7 @@ async fn taken_over(first: &Machine<'_>, second: &Machine<'_>) -> Result<()> {
     is_found_by_its_address(first, second).await
 }
 
-/// Clients that know one address find the primary, also after it has changed.
+/// Checks that the virtual IP leads to the primary, before and after a switchover.
 async fn is_found_by_its_address(first: &Machine<'_>, second: &Machine<'_>) -> Result<()> {
     let who = format!(
         "psql -h {FOLLOWS} -U postgres -XAtc 'SELECT inet_server_addr() IS NOT NULL, current_setting($$cluster_name$$)'"
@@ -134,7 +135,7 @@ async fn is_found_by_its_address(first: &Machine<'_>, second: &Machine<'_>) -> R
         .await
     };
     is_at(first, second).await?;
-    // Not before the slot's reader could go on there.
+    // Do not switch over until the standby has a copy of the logical slot.
     let read =
         "sudo -u postgres psql -Xd app -c \"SELECT pg_logical_slot_get_changes('reader', NULL, NULL)\"";
     wait_until("n2 has a copy of the slot", PATIENCE, || async {
@@ -151,7 +152,7 @@ async fn is_found_by_its_address(first: &Machine<'_>, second: &Machine<'_>) -> R
     is_at(second, first).await?;
     let left = first.run("ip -brief address show dev host0")?;
     ensure!(!left.contains(FOLLOWS), "both have it: {left}");
-    // Nobody is there to give it up: the kernel does.
+    // A frozen agent cannot release the address, so the kernel must expire it.
     second.run("systemctl kill --signal=SIGSTOP --kill-whom=main pgctl-agent")?;
     wait_until("a frozen agent has lost it", PATIENCE, || async {
         let has = second.run("ip -brief address show dev host0")?;
@@ -159,7 +160,7 @@ async fn is_found_by_its_address(first: &Machine<'_>, second: &Machine<'_>) -> R
         Ok(())
     })
     .await?;
-    // Its watchdog may have ended it by now, which does as well.
+    // The systemd watchdog may have killed the agent by now, which is fine too.
     let awake = second.run("systemctl kill --signal=SIGCONT --kill-whom=main pgctl-agent");
     match awake {
         Err(why) if !format!("{why:#}").contains("No main process to kill") => Err(why),

@@ -1,5 +1,5 @@
-//! Three machines, installed word for word as the README says, and what happens to machines: a restart of the agent, an upgrade, a
-//! reboot, a power cut.
+//! Installs three machines with the manual's commands, then tests an agent restart, an upgrade, a reboot and a power
+//! cut.
 
 use super::machine::{Machine, PATIENCE};
 use super::manual::block;
@@ -8,11 +8,11 @@ use anyhow::{Context, Result, bail, ensure};
 use lab::wait_until;
 use serde_json::Value;
 
-/// The unit and the sample file of the first release: what was installed then goes on working.
+/// The unit and sample configuration of the first release. Existing installations must keep working.
 const RELEASED_UNIT: &str = include_str!("released/pgctl-agent.service");
 const RELEASED_NODE: &str = include_str!("released/node.toml");
 
-/// What a person does in the editor: the sample is n1's.
+/// A script that stands in for the user's editor, and adapts the sample for n1 to another node.
 const EDIT: &str = "#!/bin/sh\nexec sed -i 's/^name = \"n1\"/name = \"nNUMBER\"/; s/^listen = \"10.0.0.1:/listen = \"10.0.0.NUMBER:/; \
                     s/^secret_file.*/&\\nplaintext = \"accepted\"/' \"$1\"\n";
 
@@ -20,7 +20,7 @@ fn json(machine: &Machine<'_>, command: &str) -> Result<Value> {
     serde_json::from_str(&machine.run(&format!("{command} -o json"))?).context("no JSON")
 }
 
-/// Waits until all three serve, and two follow; who is primary, and of which epoch.
+/// Waits until there is a writable primary with two synchronous standbys. Returns the primary's index and the epoch.
 async fn settled(asked: &Machine<'_>) -> Result<(usize, u64)> {
     wait_until("three nodes serve", PATIENCE, || async {
         let cluster = json(asked, "pgctl list")?;
@@ -47,20 +47,20 @@ fn postmaster(machine: &Machine<'_>) -> Result<String> {
     Ok(pid.trim().to_owned())
 }
 
-/// Why the newest epoch began.
+/// Returns the cause of the newest epoch.
 fn last_cause(asked: &Machine<'_>) -> Result<String> {
     let history = json(asked, "pgctl history --last 1")?;
     Ok(history[0]["cause"].as_str().context("a cause")?.to_owned())
 }
 
 fn psql(machine: &Machine<'_>, sql: &str) -> Result<String> {
-    // The first release had the sockets where nobody looks.
+    // The first release put the sockets in a nonstandard directory.
     let place = if machine.name == "n3" { "-h /run/pgctl" } else { "" };
     let said = machine.run(&format!("sudo -u postgres psql {place} -XAtc \"{sql}\""))?;
     Ok(said.trim().to_owned())
 }
 
-/// The server's control group lies below the unit's, so that the unit's limits hold for it.
+/// Checks that the server's control group is below the unit's, so that the unit's limits apply to it.
 fn is_below_the_unit(machine: &Machine<'_>) -> Result<()> {
     let pid = postmaster(machine)?;
     let groups = machine.run(&format!("cat /proc/{pid}/cgroup"))?;
@@ -115,10 +115,11 @@ async fn lives(machines: &mut [Machine<'_>]) -> Result<()> {
 
 const SECRET: &str = "/etc/pgctl/cluster.key";
 
-/// The first two as the README says. The third has an installation of the first release, with new programs, and no secret.
+/// Installs the first two machines as documented. The third gets the first release's unit and configuration, with new
+/// binaries and no secret.
 fn install(machines: &[Machine<'_>]) -> Result<()> {
     let commands = block("docs/installation.md", "make install")?;
-    // The file is made on the first node, and copied to the others.
+    // The secret is created on the first node and copied to the others.
     let elsewhere: String = commands
         .lines()
         .filter(|line| !line.contains(SECRET))
@@ -163,7 +164,7 @@ async fn use_it(machines: &[Machine<'_>], primary: usize) -> Result<()> {
     Ok(())
 }
 
-/// A restart of the primary's agent is nothing to its server, nor to the cluster.
+/// Checks that restarting the primary's agent neither restarts its server nor changes the epoch.
 async fn restart(machines: &[Machine<'_>]) -> Result<()> {
     let (primary, epoch) = settled(&machines[0]).await?;
     let server = postmaster(&machines[primary])?;
@@ -175,18 +176,18 @@ async fn restart(machines: &[Machine<'_>]) -> Result<()> {
     );
     ensure!(
         postmaster(&machines[primary])? == server,
-        "the server was started anew"
+        "the server was restarted"
     );
     is_below_the_unit(&machines[primary])
 }
 
-/// The third node leaves the first release behind. Its server goes on.
+/// Upgrades the third node from the first release's installation. Its server must keep running.
 async fn upgrade(machines: &[Machine<'_>]) -> Result<()> {
     let old = &machines[2];
     let server = postmaster(old)?;
     old.run(&block("docs/operations.md", "make install")?)?;
     settled(old).await?;
-    // Now it gets the secret, too, and then nobody is let in without it: as docs/security.md says.
+    // Give it the secret too, then disable plaintext on all nodes, as `docs/security.md` describes.
     old.write(SECRET, &machines[0].run(&format!("cat {SECRET}"))?, 0o600)?;
     let section = format!("\n[security]\nsecret_file = \"{SECRET}\"\nplaintext = \"accepted\"\n");
     old.run(&format!(
@@ -197,7 +198,7 @@ async fn upgrade(machines: &[Machine<'_>]) -> Result<()> {
         machine.run("sed -i '/^plaintext/d' /etc/pgctl/node.toml && systemctl restart pgctl-agent")?;
         settled(machine).await?;
     }
-    ensure!(postmaster(old)? == server, "the server was started anew");
+    ensure!(postmaster(old)? == server, "the server was restarted");
     let program = old.run("readlink /proc/$(systemctl show -P MainPID pgctl-agent)/exe")?;
     ensure!(
         program.trim() == "/usr/local/bin/pgctl-agent",
@@ -206,7 +207,7 @@ async fn upgrade(machines: &[Machine<'_>]) -> Result<()> {
     Ok(())
 }
 
-/// The machine of the primary is started anew: another node is made primary before, and nothing has to be mended after.
+/// Reboots the primary's machine. It must switch over first, and rejoin without a rewind or a base backup.
 async fn reboot(machines: &mut [Machine<'_>]) -> Result<()> {
     let (primary, epoch) = settled(&machines[0]).await?;
     let other = (primary + 1) % machines.len();

@@ -1,4 +1,4 @@
-//! One machine that boots systemd.
+//! A test machine that boots systemd in a `systemd-nspawn` container.
 
 use super::manual::repository;
 use super::site::{Site, children_of};
@@ -11,17 +11,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// How long anything on a machine may take; two busy cores boot three of them.
+/// The timeout for any operation on a machine. It allows for three machines booting on two busy cores.
 pub const PATIENCE: Duration = Duration::from_secs(120);
-/// A directory that all machines of a site share, as with NFS.
+/// A directory that all machines share, as with NFS.
 pub const SHARED: &str = "/mnt/shared";
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// What `sudo` is for whoever is root already, with the path that Debian's sudo sets: no cargo in there.
+/// A stand-in for `sudo`, since the tests already run as root. It sets the same `PATH` as Debian's sudo, which excludes
+/// cargo.
 const SUDO: &str = "#!/bin/sh\nPATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin\nexport PATH\n\
                     if [ \"$1\" = -u ]; then user=$2; shift 2; exec runuser -u \"$user\" -- \"$@\"; fi\nexec \"$@\"\n";
 const SUDOEDIT: &str = "#!/bin/sh\nexec $EDITOR \"$@\"\n";
-/// Gives the machine its address before anything that wants the network.
+/// A unit that assigns the machine's address before any service needs the network.
 const ADDRESS: &str = "[Unit]\nDefaultDependencies=no\nBefore=network-online.target network.target\n\
     [Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/bin/sh -c 'ip address replace 10.0.0.NUMBER/24 dev host0 && ip link set host0 up'\n\
     [Install]\nWantedBy=multi-user.target network-online.target\n";
@@ -36,12 +37,13 @@ pub struct Machine<'a> {
 
 struct Running {
     nspawn: Child,
-    /// systemd, as this process sees it.
+    /// The PID of the machine's systemd, in this process's namespace.
     systemd: i32,
 }
 
 impl<'a> Machine<'a> {
-    /// What this machine has of its own is taken off the copy of its disk: enabled services, databases, an agent.
+    /// Creates a machine from an overlay of the host's disk, and removes the host's enabled services, databases and
+    /// agent from it.
     pub(super) fn new(site: &'a Site, number: u8, root: PathBuf) -> Result<Machine<'a>> {
         let machine = Machine {
             site,
@@ -79,7 +81,7 @@ impl<'a> Machine<'a> {
         self.write("/usr/local/bin/sudoedit", SUDOEDIT, 0o755)
     }
 
-    /// Puts a file on its disk, whether it is on or off.
+    /// Writes a file to the machine's disk, whether it is on or off.
     pub fn write(&self, path: &str, text: &str, mode: u32) -> Result<()> {
         let mut source = tempfile::NamedTempFile::new()?;
         source.write_all(text.as_bytes())?;
@@ -98,7 +100,7 @@ impl<'a> Machine<'a> {
         Ok(())
     }
 
-    /// Turns it on, and waits until it has booted.
+    /// Powers the machine on and waits until it has booted.
     pub async fn boot(&mut self) -> Result<()> {
         let groups = self.site.groups(&self.name)?;
         let enter: String = groups
@@ -129,7 +131,7 @@ impl<'a> Machine<'a> {
             running.systemd = systemd;
         }
         wait_until(&format!("{} has booted", self.name), PATIENCE, || async {
-            // It ends with 1 while units are failing that this test is not about.
+            // Ignore the exit code, which is 1 if unrelated units have failed.
             let said = self.command("systemctl is-system-running")?.output()?;
             let said = String::from_utf8_lossy(&said.stdout).trim().to_owned();
             match said.as_str() {
@@ -140,7 +142,7 @@ impl<'a> Machine<'a> {
         .await
     }
 
-    /// The first process of the innermost PID namespace below `pid`.
+    /// Returns the descendant of `pid` that is systemd as PID 1 of its namespace.
     fn init_below(&self, pid: i32) -> Result<i32> {
         let mut next = vec![pid];
         while let Some(pid) = next.pop() {
@@ -157,7 +159,7 @@ impl<'a> Machine<'a> {
         bail!("{} has no process 1", self.name)
     }
 
-    /// A shell script on the machine, in the folder of the repository.
+    /// Returns a command that runs a shell script on the machine, in the root of the source tree.
     fn command(&self, script: &str) -> Result<Command> {
         let systemd = self
             .running
@@ -170,7 +172,7 @@ impl<'a> Machine<'a> {
             "--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup", "--root", "--",
         ]);
         command.args(["env", "-i", PATH, "HOME=/root", "USER=root", "LANG=C.UTF-8"]);
-        // An editor that does what the README says: this node's name and addresses.
+        // The editor is a script that sets this node's name and addresses, as the manual instructs.
         command
             .arg("EDITOR=/usr/local/bin/edit-node")
             .arg("BUILT=target/debug");
@@ -178,7 +180,7 @@ impl<'a> Machine<'a> {
         Ok(command)
     }
 
-    /// Runs a script on the machine; what it prints.
+    /// Runs a script on the machine and returns its standard output.
     pub fn run(&self, script: &str) -> Result<String> {
         let done = self.command(script)?.stdin(Stdio::null()).output()?;
         let said = String::from_utf8_lossy(&done.stdout).into_owned();
@@ -221,7 +223,7 @@ impl<'a> Machine<'a> {
         Ok(shown)
     }
 
-    /// Waits until a machine that was told to is off.
+    /// Waits until the machine has powered off.
     pub async fn wait_off(&mut self) -> Result<()> {
         let name = self.name.clone();
         let running = self
@@ -238,7 +240,7 @@ impl<'a> Machine<'a> {
         Ok(())
     }
 
-    /// The power goes.
+    /// Simulates a power failure by killing systemd.
     pub async fn cut_power(&mut self) -> Result<()> {
         let running = self
             .running

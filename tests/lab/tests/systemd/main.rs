@@ -1,4 +1,4 @@
-//! The agent under systemd: the unit by itself, and machines that really boot and are installed as the README says.
+//! Tests the agent under systemd: the unit on its own, and booted machines that are installed as the manual describes.
 
 mod container;
 mod coverage;

@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The root of the source tree.
+/// Returns the root of the source tree.
 pub fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .ancestors()
@@ -13,7 +13,7 @@ pub fn repository() -> PathBuf {
         .to_owned()
 }
 
-/// The README and every page of the manual, relative to [`repository`].
+/// Returns the README and every page of the manual, relative to [`repository`].
 pub fn pages() -> Result<Vec<String>> {
     let mut pages = vec!["README.md".to_owned()];
     for entry in fs::read_dir(repository().join("docs"))? {
@@ -23,14 +23,14 @@ pub fn pages() -> Result<Vec<String>> {
     Ok(pages)
 }
 
-/// The shell blocks of a page.
+/// Returns the shell blocks of a page.
 pub fn blocks(page: &str) -> Result<Vec<String>> {
     let text =
         fs::read_to_string(repository().join(page)).with_context(|| format!("could not read {page}"))?;
     Ok(shell_blocks(&text))
 }
 
-/// The first shell block of `page` that contains `text`.
+/// Returns the first shell block of `page` that contains `text`.
 pub fn block(page: &str, text: &str) -> Result<String> {
     let found = blocks(page)?.into_iter().find(|block| block.contains(text));
     found.with_context(|| format!("{page} has no shell block that contains \"{text}\""))

@@ -25,7 +25,8 @@ scenarios!(backups, databases, operations, packages, sites, upgrade);
 
 const SECRET: &str = "/etc/pgctl/cluster.key";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The manual's editing step. The longer lease suits a busy machine. A scenario adds its own changes in `edit.sh`.
+/// A script that performs the manual's editing step. The longer lease suits a busy machine. A scenario adds its own
+/// changes in `edit.sh`.
 const EDITOR: &str = r#"#!/bin/sh -e
 n=$(hostname)
 sed -i "s/^name = \"n1\"/name = \"$n\"/; s/^listen = \"10.0.0.1:/listen = \"10.0.0.${n#n}:/
@@ -112,7 +113,7 @@ fn run_and_check(machine: &Machine<'_>, step: &Step) -> Result<()> {
     );
     let output = machine.run_in_terminal(&script)?;
     if step.kind == Kind::Manual {
-        // The source of the manual's sample output.
+        // Print the output, which is the source of the manual's examples.
         eprintln!("{output}");
     }
     for (text, expected) in &step.checks {

@@ -1,4 +1,5 @@
-//! Where machines stand: a switch between them, their disks, and what ends all of it with this process.
+//! The environment of the systemd machines: a bridge, overlay disks and control groups, all of which disappear with
+//! this process.
 
 use super::machine::Machine;
 use anyhow::{Context, Result, bail};
@@ -9,7 +10,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
-/// What holds the namespaces: when it ends, so do all processes in them, the mounts and the interfaces.
+/// The script of the process that keeps the namespaces alive. When it exits, all of their processes, mounts and
+/// interfaces disappear.
 const HOLDER: &str = "mount -t tmpfs -o size=16g pgctl-site \"$0\" && ip link set lo up && ip link add br0 type bridge && \
                       mkdir -m 777 \"$0/shared\" && ip link set br0 up && \
                       echo up && exec >/dev/null && exec sleep infinity";
@@ -24,7 +26,7 @@ pub struct Site {
 }
 
 impl Site {
-    /// `None`, loudly, where no machine can be booted at all.
+    /// Creates the environment. Reports a skip and returns `None` if machines cannot be booted here.
     pub fn open() -> Result<Option<Site>> {
         if !nix::unistd::Uid::effective().is_root() {
             lab::skip("root", "machines with systemd need root");
@@ -65,7 +67,7 @@ impl Site {
             .first()
             .copied()
             .context("the holder's child")?;
-        // Unique also among the sites of one process.
+        // The PID makes the name unique even among the testbeds of one process.
         let name = format!("pgctl-site-{init}");
         Ok(Some(Site {
             holder,
@@ -75,7 +77,8 @@ impl Site {
         }))
     }
 
-    /// A machine that is still off, with a copy of this one's system on its disk, and 10.0.0.`number`.
+    /// Creates a powered-off machine with the address 10.0.0.`number`. Its disk is an overlay of the host's root file
+    /// system.
     pub fn machine(&self, number: u8) -> Result<Machine<'_>> {
         let disk = self.disks.path().join(format!("n{number}"));
         let make = format!(
@@ -93,12 +96,12 @@ impl Site {
         Machine::new(self, number, disk.join("root"))
     }
 
-    /// The directory that every machine mounts.
+    /// Returns the directory that every machine mounts.
     pub fn shared(&self) -> PathBuf {
         self.disks.path().join("shared")
     }
 
-    /// A command that is run beside the machines, as a child that cannot outlive this process.
+    /// Returns a command that runs in the testbed's namespaces, and cannot outlive this process.
     pub fn inside(&self) -> Command {
         let mut command = children::command("nsenter", Lifetime::WithUs);
         command.arg("--target").arg(self.init.to_string());
@@ -106,14 +109,15 @@ impl Site {
         command
     }
 
-    /// Control groups of the machine's own, one in each hierarchy: two systems in one group would take each other's for theirs.
+    /// Creates a control group for the machine in each hierarchy. Two systemd instances in one group would interfere
+    /// with each other.
     pub fn groups(&self, machine: &str) -> Result<Vec<PathBuf>> {
         let mut groups = Vec::new();
         for hierarchy in hierarchies() {
             let group = hierarchy.join(&self.name).join(machine);
             fs::create_dir_all(&group)?;
             for set in ["cpuset.cpus", "cpuset.mems"] {
-                // In the old hierarchies nobody may enter a group that has none.
+                // In cgroup v1, no process can join a cpuset until its CPUs and memory nodes are set.
                 let from = hierarchy.join(set);
                 if from.exists() && hierarchy.join("cpuset.effective_cpus").exists() {
                     let all = fs::read(&from)?;
@@ -148,7 +152,7 @@ fn hierarchies() -> Vec<PathBuf> {
         .collect()
 }
 
-/// Whoever was in there is dead, and may need a moment to be gone.
+/// Removes a control group tree. Retries, because its killed processes may take a moment to exit.
 fn remove_groups(group: &Path) {
     for entry in fs::read_dir(group).into_iter().flatten().flatten() {
         if entry.path().is_dir() {
@@ -165,7 +169,7 @@ fn remove_groups(group: &Path) {
     }
 }
 
-/// The children of a process, of all its threads.
+/// Returns the children of all threads of a process.
 pub fn children_of(pid: i32) -> Vec<i32> {
     let tasks = fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()

@@ -1,4 +1,4 @@
-//! systemd accepts the unit that we ship.
+//! Checks the shipped systemd unit with `systemd-analyze`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 
 const UNIT: &str = include_str!("../../../../deploy/systemd/pgctl-agent.service");
 
-/// A copy of the unit whose program exists, with one more edit.
+/// Writes a copy of the unit that points to an existing program, after applying `edit`.
 fn written(dir: &Path, edit: impl Fn(String) -> String) -> Result<PathBuf> {
     let program = dir.join("pgctl-agent");
     fs::write(&program, "#!/bin/sh\n")?;
@@ -24,7 +24,7 @@ fn written(dir: &Path, edit: impl Fn(String) -> String) -> Result<PathBuf> {
     Ok(unit)
 }
 
-/// What `systemd-analyze` says; `None`, loudly, where there is none (it needs no running systemd).
+/// Runs `systemd-analyze`, which needs no running systemd. Reports a skip and returns `None` if it is not installed.
 fn analyze(args: &[&str], unit: &Path) -> Result<Option<Output>> {
     if !Path::new("/usr/bin/systemd-analyze").exists() {
         lab::skip("systemd-analyze", "install the systemd package");
@@ -75,7 +75,7 @@ fn a_broken_unit_would_be_noticed() -> Result<()> {
 fn the_unit_is_not_wide_open() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let unit = written(dir.path(), |unit| unit)?;
-    // systemd's own measure, 0 (closed) to 100; above 50 it speaks of "medium" and worse.
+    // systemd rates exposure from 0 (locked down) to 100. Above 50, the rating is "medium" or worse.
     if let Some(said) = analyze(
         &["security", "--offline=true", "--threshold=50", "--no-pager"],
         &unit,

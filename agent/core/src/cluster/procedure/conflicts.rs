@@ -1,4 +1,4 @@
-//! Which procedure may start while another one is in progress.
+//! The rules for which procedures may start while another one is in progress.
 //!
 //! Automatic failover is not a procedure, and nothing here can block it.
 
@@ -32,8 +32,8 @@ const CONDITIONS: [Condition; 7] = [
     Condition::Pause,
 ];
 
-/// The feature level from which `condition` blocks `procedure`; `None` if it never does. Released agents and logs
-/// contain only the entries of level 0.
+/// Returns the feature level from which `condition` blocks `procedure`; `None` if it never does. Released agents and
+/// logs contain only the entries of level 0.
 fn blocks(condition: Condition, procedure: ProcedureKind) -> Option<u64> {
     use ProcedureKind::{
         Job, ManualFailover, PasswordRotation, Reinit, Restart, Restore, Rollout, SiteFollow, SitePromote,
@@ -144,12 +144,13 @@ impl ClusterState {
     /// Checks that `procedure` may start now.
     ///
     /// # Errors
-    /// The first condition that blocks it.
+    /// Returns the first condition that blocks it.
     pub fn may_start(&self, procedure: ProcedureKind) -> Result<(), Rejected> {
         self.check_conflicts(procedure, PROCEDURE_LEVEL)
     }
 
-    /// The same for `apply`, which must reach the same result on every agent of the cluster.
+    /// Like [`ClusterState::may_start`], but applies only the rules of the cluster's feature level, because `apply`
+    /// must reach the same result on every agent.
     pub(in crate::cluster) fn admit(&self, procedure: ProcedureKind) -> Result<(), Rejected> {
         self.check_conflicts(procedure, self.level)
     }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 const CANCELED: &str = "canceled by an operator";
 
-/// What an operator can do with a procedure.
+/// An operator's action on a procedure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ProcedureControl {
@@ -24,20 +24,20 @@ pub enum ProcedureControl {
     Cancel,
 }
 
-/// A change of a procedure.
+/// A change to a procedure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "act", rename_all = "kebab-case")]
 pub enum ProcedureAct {
-    /// From an operator.
+    /// An operator pauses, resumes or cancels a procedure.
     Control { id: u64, control: ProcedureControl },
-    /// From the runner: the result of the last attempt at the current step.
+    /// The runner reports the result of the last attempt at the current step.
     Report {
         key: ProcedureKey,
         error: Option<StepError>,
     },
-    /// From an operator.
+    /// An operator requests the reinitialization of a standby.
     RequestReinit { node: NodeId, delete_old_data: bool },
-    /// From the node, before it touches the data directory `old`.
+    /// The node confirms the reinitialization before it touches the data directory `old`.
     BeginReinit {
         node: NodeId,
         request: RequestId,

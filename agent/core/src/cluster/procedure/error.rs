@@ -1,14 +1,14 @@
-//! The errors of steps, and when a failed step is tried again.
+//! Step errors and the retry policy.
 
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// How long a step may keep failing before it needs an operator.
 pub const STEP_DEADLINE: Duration = Duration::from_secs(120);
-/// The least time between two recorded errors of a step. Messages can differ with every attempt.
+/// The minimum interval between two recorded errors of a step. Messages can differ with every attempt.
 pub const RECORD_ERROR_EVERY: Duration = Duration::from_secs(10);
 
-/// What can resolve an error.
+/// Classifies an error by how it can be resolved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ErrorClass {
@@ -45,7 +45,7 @@ impl StepError {
         }
     }
 
-    /// The error as a record stores it.
+    /// Truncates the message to the length that a record stores.
     #[must_use]
     pub(crate) fn bounded(&self) -> StepError {
         StepError {
@@ -73,7 +73,7 @@ impl From<String> for StepError {
     }
 }
 
-/// What follows a failed attempt.
+/// The retry decision after a failed attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retry {
     /// The class to report.
@@ -85,8 +85,8 @@ pub struct Retry {
 }
 
 impl Retry {
-    /// Decides for a step that has been failing for `failing_for`. A step that clients wait for has no `deadline`, so
-    /// its attempts never slow down.
+    /// Decides how to retry a step that has been failing for `failing_for`. A step that clients wait for has no
+    /// `deadline`, so its attempts never slow down.
     #[must_use]
     pub fn after(class: ErrorClass, failing_for: Duration, deadline: Option<Duration>) -> Retry {
         let overdue = deadline.is_some_and(|deadline| failing_for >= deadline);

@@ -1,7 +1,7 @@
 //! Procedures: the long operations that operators and schedules start.
 //!
 //! Each kind stores its own parameters and phase, in the format that released agents share. `status` describes all
-//! kinds in one vocabulary, and `tracking` derives a [`ProcedureRecord`] from that after every command.
+//! kinds in a common form, and `tracking` derives a [`ProcedureRecord`] from that after every command.
 //!
 //! Invariants, from [`PROCEDURE_LEVEL`] on:
 //!
@@ -31,5 +31,5 @@ pub use restart_plan::{RestartCandidate, RestartPlan, RestartSelection};
 pub use status::ProcedureStatus;
 pub use steps::{JobStep, UpgradeStep, next_job_step, next_upgrade_step};
 
-/// The feature level from which procedures have records, and the whole conflict table applies.
+/// The feature level from which procedures have records and the full conflict table applies.
 pub const PROCEDURE_LEVEL: u64 = 3;

@@ -1,10 +1,10 @@
-//! Progress within a step. It travels in node reports, not in the Raft log.
+//! Progress within a step. It is sent in node reports, not in the Raft log.
 
 use super::ProcedureKind;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// What progress is counted in.
+/// The unit in which progress is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum WorkUnit {
@@ -13,7 +13,7 @@ pub enum WorkUnit {
     Tables,
 }
 
-/// How far a node has come in the current step of a procedure.
+/// A node's progress in the current step of a procedure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkProgress {
     pub kind: ProcedureKind,
@@ -27,14 +27,14 @@ pub struct WorkProgress {
 }
 
 impl WorkProgress {
-    /// The average rate; `None` during the first second.
+    /// Returns the average rate; `None` during the first second.
     #[must_use]
     pub fn per_second(&self) -> Option<u64> {
         let units = u128::from(self.measured()?);
         u64::try_from(units * 1_000 / self.elapsed.as_millis()).ok()
     }
 
-    /// The remaining time at the average rate; `None` without a rate, or if the estimate was too low.
+    /// Returns the remaining time at the average rate; `None` without a rate, or if the estimate was too low.
     #[must_use]
     pub fn time_left(&self) -> Option<Duration> {
         let left = u128::from(self.total?.checked_sub(self.done)?);

@@ -1,4 +1,4 @@
-//! What the replicated state stores about a procedure of any kind.
+//! The record that the replicated state keeps for a procedure of any kind.
 
 use super::{Reinit, StepError};
 use crate::cluster::DutyKind;
@@ -114,13 +114,13 @@ pub struct ProcedureRecord {
     /// Counts from 1.
     pub id: u64,
     pub key: ProcedureKey,
-    /// What it acts on.
+    /// The object of the procedure, for display.
     pub subject: String,
     pub started: WallTime,
     /// The current step, or the last one.
     pub step: String,
     pub step_since: WallTime,
-    /// An operator holds back the next step. Rollouts and upgrades store their own pause.
+    /// Whether an operator has paused it before its next step. Rollouts and upgrades store their own pause.
     pub paused: bool,
     /// Why the last attempt at the current step failed.
     pub error: Option<StepError>,
@@ -148,12 +148,12 @@ impl Procedures {
         *self == Procedures::default()
     }
 
-    /// The records of the procedures in progress.
+    /// Returns the records of the procedures in progress.
     pub fn unfinished(&self) -> impl Iterator<Item = &ProcedureRecord> {
         self.records.iter().filter(|record| record.outcome.is_none())
     }
 
-    /// The record of a procedure in progress.
+    /// Returns the record of a procedure in progress.
     #[must_use]
     pub fn find(&self, key: &ProcedureKey) -> Option<&ProcedureRecord> {
         self.unfinished().find(|record| record.key == *key)
@@ -164,14 +164,14 @@ impl Procedures {
         records.find(|record| record.outcome.is_none() && record.key == *key)
     }
 
-    /// Whether an operator holds back the next step.
+    /// Returns whether an operator has paused the procedure.
     #[must_use]
     pub fn is_paused(&self, kind: ProcedureKind, request: &RequestId) -> bool {
         self.unfinished()
             .any(|record| record.paused && record.key.kind == kind && record.key.request == request.0)
     }
 
-    /// The record of the password rotation in progress.
+    /// Returns the record of the password rotation in progress.
     #[must_use]
     pub fn rotation_record(&self) -> Option<&ProcedureRecord> {
         self.find(&ProcedureKey::new(

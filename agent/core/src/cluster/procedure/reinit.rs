@@ -23,7 +23,7 @@ pub struct Reinit {
     pub phase: ReinitPhase,
 }
 
-/// How far a reinitialization has come.
+/// The phase of a reinitialization.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReinitPhase {
@@ -42,7 +42,7 @@ impl Reinit {
 }
 
 impl ClusterState {
-    /// The request for which `node` must set aside the data directory that `pg` describes.
+    /// Returns the request for which `node` must set aside the data directory that `pg` describes, if any.
     #[must_use]
     pub fn reinit_due(&self, node: NodeId, pg: &PgObservation) -> Option<&Reinit> {
         self.procedures

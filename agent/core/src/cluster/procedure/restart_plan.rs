@@ -1,16 +1,16 @@
-//! Which servers a restart includes, and in which order.
+//! Selects the servers of a restart and their order.
 
-/// What a restart's plan depends on, for one data node.
+/// The state of one data node that a restart plan depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestartCandidate<N> {
     pub node: N,
     pub is_primary: bool,
     pub has_pending_restart: bool,
-    /// A parameter was lowered that standbys must not have lower than their primary.
+    /// Whether a parameter was lowered whose value on a standby must not be lower than on the primary.
     pub has_lowered: bool,
 }
 
-/// What an operator or the schedule asks for.
+/// The options of a restart request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RestartSelection<'a, N> {
     /// Empty selects all data nodes.

@@ -1,18 +1,18 @@
-//! Describes the procedures in progress in one vocabulary.
+//! Describes the procedures in progress in a form that is common to all kinds.
 
 use super::{ErrorClass, ProcedureKey, ProcedureKind, ProcedureRecord, ProcedureState, ReinitPhase};
 use crate::cluster::{ClusterState, RestorePhase, RolloutPhase, SitePhase, SwitchoverPhase, UpgradePhase};
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
 
-/// The present condition of a procedure.
+/// The current status of a procedure.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProcedureStatus {
     pub key: ProcedureKey,
     pub subject: String,
     pub step: String,
     pub state: ProcedureState,
-    /// What it is doing or waiting for.
+    /// The current activity, or the event being waited for.
     pub detail: String,
     /// The node that does the work; `None` for the coordinator.
     pub executor: Option<NodeId>,
@@ -22,7 +22,7 @@ pub struct ProcedureStatus {
     pub due: Option<WallTime>,
     /// When it started, for kinds that store that.
     pub(super) since: Option<WallTime>,
-    /// Whether the record's pause holds back the next step.
+    /// Whether the record's `paused` flag can delay the next step.
     pub(super) can_hold: bool,
 }
 
@@ -72,7 +72,7 @@ impl ClusterState {
         status
     }
 
-    /// The procedures that have a step left, not counting the promotion with which some of them end.
+    /// Returns the procedures that have a step left, not counting the promotion with which some of them end.
     pub(super) fn active_procedures(&self) -> Vec<ProcedureStatus> {
         let single = [
             self.scheduled_switchover_status(),

@@ -1,9 +1,9 @@
-//! The step functions of upgrades and scheduled jobs. That of rollouts is [`crate::rollout::next_move`].
+//! The step functions of upgrades and scheduled jobs. For rollouts, see [`crate::rollout::next_move`].
 
 use crate::cluster::{ClusterState, DutyKind, UpgradeOrder, UpgradePhase};
 use crate::ids::{Epoch, NodeId};
 
-/// What the primary's agent does for a major upgrade.
+/// A step of a major upgrade, which the primary's agent executes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UpgradeStep {
     /// Records a phase that needs no other work.
@@ -34,7 +34,7 @@ pub enum UpgradeStep {
     BackUpAndFinish,
 }
 
-/// The next step of `me`, whose server accepts writes in the epoch `writable`.
+/// Returns the next upgrade step for node `me`. `writable` is the epoch in which its server accepts writes.
 #[must_use]
 pub fn next_upgrade_step(
     state: &ClusterState,
@@ -84,7 +84,7 @@ pub fn next_upgrade_step(
     })
 }
 
-/// What a node does about a scheduled job that is assigned to it.
+/// A node's next action for a scheduled job that is assigned to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JobStep {
     /// The role is part of the step, so that a promotion interrupts a job that reads the server.
@@ -93,7 +93,7 @@ pub enum JobStep {
     Abandon(&'static str),
 }
 
-/// The next step of the agent of `me`, in its start number `incarnation`.
+/// Returns the next step for the given `incarnation` of the agent on node `me`.
 #[must_use]
 pub fn next_job_step(state: &ClusterState, kind: DutyKind, me: NodeId, incarnation: u64) -> Option<JobStep> {
     let job = state.duties.running.get(&kind).filter(|job| job.node == me)?;

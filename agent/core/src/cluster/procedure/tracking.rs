@@ -1,4 +1,4 @@
-//! Keeps the records in step with the procedures, after every command.
+//! Updates the procedure records after every command.
 
 use super::{
     PROCEDURE_LEVEL, ProcedureAct, ProcedureKind, ProcedureOutcome, ProcedureRecord, ProcedureState,
@@ -17,7 +17,7 @@ pub(super) fn bounded(text: &str) -> String {
     text.chars().take(TEXT_MAX).collect()
 }
 
-/// What became of a procedure that has no step left.
+/// The result of a procedure that has no step left.
 enum Ending {
     /// It has led to the current epoch, whose promotion completes it.
     Promotion,
@@ -51,8 +51,8 @@ impl ProcedureRecord {
 }
 
 impl ClusterState {
-    /// The records, oldest first. Below [`PROCEDURE_LEVEL`], these are the procedures in progress, without IDs or
-    /// unknown times.
+    /// Returns the records, oldest first. Below [`PROCEDURE_LEVEL`], these are only the procedures in progress, with
+    /// zero for IDs and unknown times.
     #[must_use]
     pub fn procedure_records(&self) -> Cow<'_, [ProcedureRecord]> {
         if self.level >= PROCEDURE_LEVEL {
@@ -65,7 +65,7 @@ impl ClusterState {
             .collect()
     }
 
-    /// Call this after `command` has changed the state.
+    /// Updates the records. Call this after `command` has changed the state.
     pub(in crate::cluster) fn track_procedures(&mut self, command: &Command) {
         let Some(at) = command.time().filter(|_| self.level >= PROCEDURE_LEVEL) else {
             return;
@@ -139,7 +139,7 @@ impl ClusterState {
                 record.outcome.is_some() && matches!(record.key.kind, ProcedureKind::Job(_)) == jobs
             };
             let records = &mut self.procedures.records;
-            // By the end, so that a long procedure is not discarded the moment it ends.
+            // Discard by end time, so that a long procedure is not discarded as soon as it ends.
             while records.iter().filter(|record| counts(record)).count() > ENDED_KEPT {
                 let ended = records.iter().enumerate().filter(|(_, record)| counts(record));
                 let oldest =
@@ -150,7 +150,7 @@ impl ClusterState {
         }
     }
 
-    /// `None` while the procedure waits for its promotion.
+    /// Determines how a procedure ended. Returns `None` while it waits for its promotion.
     fn ending(&self, record: &ProcedureRecord, command: &Command, event: &str) -> Option<Ending> {
         let granted = match command {
             Command::ChangeEpoch(change) => Some(change),

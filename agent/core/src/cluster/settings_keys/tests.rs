@@ -19,7 +19,7 @@ fn every_setting_takes_back_the_value_that_it_shows() {
 fn every_field_has_a_key() {
     let json = serde_json::to_value(Settings::default()).expect("plain data");
     let fields = json.as_object().expect("a struct");
-    // A new one that is left out at its default is in `changes_are_told_and_can_be_taken_back`.
+    // Fields that are not serialized at their default are covered by `changes_are_told_and_can_be_taken_back`.
     for field in fields.keys().filter(|field| *field != "version") {
         assert!(
             SETTING_KEYS.iter().any(|key| key.name == field),
@@ -80,7 +80,7 @@ fn changes_are_told_and_can_be_taken_back() {
     assert_eq!(after, before);
     after
         .assign("postgres.a b", "1")
-        .expect("its name is looked at later");
+        .expect("names are validated later");
     assert!(after.validate().is_err());
 }
 
@@ -94,7 +94,7 @@ fn wrong_values_and_unknown_keys_leave_the_settings_alone() {
         ("max_lag_bytes", "1XB"),
         ("x", "1"),
     ] {
-        assert!(settings.assign(key, value).is_err(), "{key} = {value} was taken");
+        assert!(settings.assign(key, value).is_err(), "{key} = {value} was accepted");
     }
     assert_eq!(settings, Settings::default());
 }

@@ -1,4 +1,4 @@
-//! Who should hold the next epoch, and whose word its commits will wait for.
+//! Chooses the next epoch's lease holder and its synchronous rule.
 
 use super::{CoordinatorView, Round};
 use crate::cluster::{Cause, EpochChange, Release, SyncMode, SyncRule, UNKNOWN_LOSS, gate};
@@ -8,12 +8,13 @@ use crate::pg::Position;
 use crate::view::{FenceReceipt, SLOT_PREFIX, Server, WatchdogState};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A standby with more WAL than this to replay is passed over if another one is just as safe, bytes.
+/// A standby with more bytes of WAL than this to replay is passed over if another one is equally safe.
 const LONG_BACKLOG: u64 = 16 << 20;
 /// How long the former primary is waited for after a restore was aborted, in milliseconds.
 const RETURNS_WITHIN_MS: u64 = 15_000;
 
-/// The rule for the commits of the next epoch, held by `to`: the other nodes that have pledged will follow it.
+/// Returns the synchronous rule for the next epoch, whose lease holder is `to`. Its members come from the other pledged
+/// nodes.
 pub(super) fn rule_for(
     view: &CoordinatorView<'_>,
     to: NodeId,
@@ -24,7 +25,8 @@ pub(super) fn rule_for(
     let mut followers: BTreeSet<NodeId> = released
         .iter()
         .filter(|(node, _)| **node != to)
-        // Whoever shall not be promoted can still be waited for; a holder that has just failed cannot.
+        // A node that must not be promoted can still be a synchronous standby. A lease holder that has just failed
+        // cannot.
         .filter(|(node, release)| match view.state.holder == Some(**node) {
             true => release.counted().is_some(),
             false => release.position.is_some(),
@@ -65,18 +67,18 @@ pub(super) fn rule_for(
     }
 }
 
-/// The grant that the answers of `round` allow best; its gates may still be shut.
+/// Returns the best grant that the pledges of `round` allow. It may still be blocked by the promotion gate.
 ///
-/// Every set of pledged nodes that keeps the acknowledged commits is as good as any other, so where one is left without
-/// the holder that has just failed, and without nodes that shall not be promoted, the new holder comes from it: a tail
-/// of commits that nobody acknowledged must not bring back a node that cannot serve.
+/// Any subset of the pledged nodes that contains every acknowledged commit is equally safe. This tries subsets that
+/// exclude undesirable nodes, such as the failed lease holder, from the most to the least selective. Unacknowledged WAL
+/// at the end of a node's log must not bring back a node that cannot serve.
 pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &Round, why: &str) -> Option<EpochChange> {
     let mut counting = round.released.clone();
     for (node, release) in &mut counting {
         release.left_out = !is_on_the_line(view, *node, release);
     }
     let mut all = grant_among(view, round, &counting, why);
-    // A switchover's choice stands only while it can be granted. It must not keep the cluster without a primary.
+    // A switchover's target is kept only while it can be granted. It must not leave the cluster without a primary.
     let stands = |change: &EpochChange| {
         change.cause == Cause::ManualFailover
             || ((view.state.switchover.is_some() || returning(view) == Some(change.to))
@@ -85,9 +87,9 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &Round, why: &str) -
     if all.as_ref().is_some_and(stands) {
         return all;
     }
-    // Nobody but an asynchronous holder may have its last commits.
+    // In async mode, the lease holder may be the only node with its last commits.
     let leave_holder = view.state.settings.sync_mode != SyncMode::Async || view.state.promotion.is_none();
-    // A primary that has only run out of disk is as good a choice as others that have none.
+    // A primary whose disk is full is no worse a choice than the others if none of them is healthy.
     let stays = view.state.holder.is_some_and(|holder| is_full(view, holder))
         && !round
             .released
@@ -114,9 +116,10 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &Round, why: &str) -
         .map(|(node, _)| view.state.priority(*node));
     let highest = priorities.clone().max().unwrap_or_default();
     let alike = priorities.min().unwrap_or_default() == highest;
-    // Where commits wait for nobody, the preferred node may lack some that another has: `furthest` chooses among equals then.
+    // In async mode, the node with the highest priority may lack commits that another has, so `furthest` uses priority
+    // only to break ties.
     let by_priority = !alike && view.state.settings.sync_mode != SyncMode::Async;
-    // Readers of changes go on where there are copies of their slots, and nowhere else.
+    // Logical replication consumers can continue only on a node that has copies of their slots.
     let forgets = |node: NodeId| lacks_slots(view, node);
     // In async mode this only breaks ties, because it would trade commits for slots.
     let some_forget =
@@ -159,8 +162,8 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &Round, why: &str) -
     all
 }
 
-/// Whether what a node has counts: what was written without a grant never does; after a restore of the cluster the data from
-/// before it do not, unless an operator gives the restored ones up.
+/// Returns whether a node's position counts. WAL written without a grant never does. After an in-place restore, the old
+/// data does not, unless an operator accepts losing the restored data.
 fn is_on_the_line(view: &CoordinatorView<'_>, node: NodeId, release: &Release) -> bool {
     if view.state.gave_its_files_away(node) {
         return false;
@@ -175,8 +178,8 @@ fn is_on_the_line(view: &CoordinatorView<'_>, node: NodeId, release: &Release) -
     })
 }
 
-/// The primary that an aborted restore has stopped, for a short time after the abort. It has not failed, and only it is
-/// known to have every logical slot.
+/// Returns the primary that an aborted restore has stopped, for a short time after the abort. It has not failed, and
+/// only it is known to have every logical slot.
 pub(super) fn returning(view: &CoordinatorView<'_>) -> Option<NodeId> {
     let aborted = view.state.restores.past.last().filter(|past| !past.committed)?;
     let since_the_grant = view.state.history.back()?.granted_at < aborted.at;
@@ -188,7 +191,7 @@ pub(super) fn returning(view: &CoordinatorView<'_>) -> Option<NodeId> {
     (view.fresh(holder).is_some() && willing(view, holder) && fit(view, holder)).then_some(holder)
 }
 
-/// The receipt, unless a later start of its agent is known: it says nothing of what that one does.
+/// Returns the fence receipt, unless a later incarnation of its agent is known, which the receipt does not cover.
 pub(super) fn newest_word(view: &CoordinatorView<'_>) -> Option<FenceReceipt> {
     view.memory.receipt.filter(|receipt| {
         let known = view.reports.reports.get(&receipt.node);
@@ -196,7 +199,7 @@ pub(super) fn newest_word(view: &CoordinatorView<'_>) -> Option<FenceReceipt> {
     })
 }
 
-/// Whether a node may be promoted without an operator's word.
+/// Returns whether a node may be promoted without an operator's request.
 fn willing(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     view.state.may_take_over(node)
         && !view.state.maintenance.contains(&node)
@@ -204,20 +207,20 @@ fn willing(view: &CoordinatorView<'_>, node: NodeId) -> bool {
         && lacks_watchdog(view, node).is_none()
 }
 
-/// Why a node cannot be promoted for want of a watchdog that it requires, by its last word.
+/// Returns the reason if a node last reported that it requires a watchdog and has none.
 pub(super) fn lacks_watchdog(view: &CoordinatorView<'_>, node: NodeId) -> Option<String> {
     let watchdog = view.fresh(node)?.watchdog.as_ref()?;
     (watchdog.required && watchdog.state == WatchdogState::Absent).then(|| watchdog.detail.clone())
 }
 
-/// Whether a primary could do its work there: no probe of its server and disks speaks against it.
+/// Returns whether a node's server and disk probes show no problem that would keep it from running a primary.
 fn fit(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let reserve = view.state.settings.disk_reserve_bytes;
     let pg = view.fresh(node).and_then(|report| report.pg.as_ref());
     pg.is_none_or(|pg| pg.vitals.fit_to_serve(reserve))
 }
 
-/// The WAL that a standby has received and not replayed, bytes.
+/// Returns the bytes of WAL that a standby has received but not replayed.
 fn backlog(view: &CoordinatorView<'_>, node: NodeId) -> Option<u64> {
     match &view.fresh(node)?.pg.as_ref()?.server {
         Server::Standby(standby) => Some(standby.position.lsn.bytes_since(standby.replay)),
@@ -225,8 +228,8 @@ fn backlog(view: &CoordinatorView<'_>, node: NodeId) -> Option<u64> {
     }
 }
 
-/// Whether a promotion of `node` would lose replication slots that another standby has. A standby forgets what it
-/// lacks when it restarts or pledges, so the slots on disk are compared too.
+/// Returns whether a promotion of `node` would lose replication slots that another standby has. A standby forgets which
+/// slots it lacks when it restarts or pledges, so the slots on disk are compared too.
 pub(super) fn lacks_slots(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let pg = |node: NodeId| view.fresh(node)?.pg.as_ref();
     let holder = view
@@ -255,7 +258,7 @@ pub(super) fn lacks_slots(view: &CoordinatorView<'_>, node: NodeId) -> bool {
         || copies(node).zip(most).is_some_and(|(own, most)| own < most)
 }
 
-/// A standby that has the slots which `chosen` lacks, and has not told its position yet.
+/// Returns a standby that has the slots which `chosen` lacks, but has not pledged a position yet.
 pub(super) fn awaited_for_slots(view: &CoordinatorView<'_>, round: &Round, chosen: NodeId) -> Option<NodeId> {
     if view.state.failover_order.is_some() || !lacks_slots(view, chosen) {
         return None;
@@ -281,7 +284,7 @@ fn is_full(view: &CoordinatorView<'_>, node: NodeId) -> bool {
         .is_some_and(|disk| disk.is_full(reserve))
 }
 
-/// The grant to the best of the nodes whose positions are in `released`.
+/// Builds the grant for the best of the nodes whose positions are in `released`.
 fn grant_among(
     view: &CoordinatorView<'_>,
     round: &Round,
@@ -327,17 +330,23 @@ fn grant_among(
     };
     let accepted = order.is_some_and(|order| order.accept_data_loss);
     let bounded = order.is_none() && view.state.settings.sync_mode == SyncMode::Async;
-    // A loss is only written down where there is no way without one: it frees later grants from proving that nothing is lost.
+    // Record a data loss only if the gate cannot pass without it, because it exempts later grants from proving that no
+    // commit is lost.
     if (accepted || bounded) && !gate::is_open(&gate::check(&view.state, &change)) {
         change.may_lose_bytes = bytes_behind(view, round, to).or(accepted.then_some(UNKNOWN_LOSS));
     }
     Some(change)
 }
 
-/// The pledged node with the furthest position; of equals the preferred one, then one that may be promoted by itself,
-/// then one whose probes are well, then one that is not the holder that has just failed,
-/// then one whose disk is not filling with unarchived WAL, then one with copies of all logical slots, then
-/// the one with the highest priority, then the one with the least left to replay, then the lowest number.
+/// Returns the pledged node with the most advanced position. Ties are broken by these criteria, in order:
+///
+/// * it is the `preferred` node
+/// * it may be promoted automatically
+/// * its probes are healthy
+/// * it is not the lease holder that has just failed
+/// * its disk is not filling with unarchived WAL
+/// * it has copies of all logical slots
+/// * highest priority, then smallest replay backlog, then lowest node ID
 fn furthest(
     view: &CoordinatorView<'_>,
     released: &BTreeMap<NodeId, Release>,
@@ -364,8 +373,9 @@ fn furthest(
         })
 }
 
-/// How far `to` is behind the end of the old primary's WAL, bytes: by the primary's own pledge, or by what was heard of it shortly
-/// before it fell silent. `None` if neither is there. That nobody knows of its promotion does not mean that it has written nothing.
+/// Returns how many bytes `to` is behind the old primary's end of WAL. That end comes from the primary's pledge, or
+/// from a report shortly before its last renewal. Returns `None` without either: even a primary whose promotion was not
+/// recorded may have written WAL.
 fn bytes_behind(view: &CoordinatorView<'_>, round: &Round, to: NodeId) -> Option<u64> {
     let position = |release: &Release| release.position;
     let target = round.released.get(&to).and_then(position)?;
@@ -374,7 +384,7 @@ fn bytes_behind(view: &CoordinatorView<'_>, round: &Round, to: NodeId) -> Option
         .filter(|release| view.state.was_granted_with(release.data))
         .and_then(position);
     let end = told.or_else(|| view.memory.word.known_end())?;
-    // None of these can be further than the end, unless that is of an epoch that had not begun to write.
+    // These positions can exceed `end` only if it is from an epoch that had not started to write.
     let others = round.released.values().filter_map(position);
     let heard = view.memory.word.end.into_iter().chain(view.state.granted_at);
     let furthest = others.chain(heard).fold(end, Position::max);

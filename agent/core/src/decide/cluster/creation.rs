@@ -1,4 +1,4 @@
-//! The first epoch.
+//! Bootstrap: chooses the node that supplies the data directory, and grants it the first epoch.
 
 use super::{ClusterAction, CoordinatorView, candidate, existing_data};
 use crate::cluster::{Cause, Command, EpochChange, Release, UPGRADE_LEVEL, gate};
@@ -16,8 +16,8 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
     }
 }
 
-/// Chooses the node that creates the database: the one that brings data, if there is one. Every data node must have
-/// reported, or a node with data could come too late.
+/// Chooses the node that bootstraps the cluster, preferring one with existing data. Every data node must have reported,
+/// so that no node with data is overlooked.
 fn choose(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
     let data_nodes: Vec<NodeId> = view.state.data_members().map(|(id, _)| id).collect();
     let seen = |node: NodeId| view.fresh(node).and_then(|report| report.pg.as_ref());
@@ -26,7 +26,7 @@ fn choose(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
         .filter(|node| seen(**node).is_none())
         .map(|node| view.name(*node))
         .collect();
-    // Whoever brings the data is the only one that ever has some.
+    // If the data directory is supplied externally, no other node can have one, so silent nodes are not waited for.
     let awaited = view.state.awaits_data;
     if !awaited && !silent.is_empty() || data_nodes.is_empty() {
         return Decision::wait(
@@ -100,7 +100,7 @@ fn choose(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
     }
 }
 
-/// A writable server whose system is known was told of so that it goes on as it is: any other one is a standby first.
+/// Returns whether the server is adopted as a running primary. Any other server first starts as a standby.
 fn runs_on(view: &CoordinatorView<'_>, pg: &PgObservation) -> bool {
     matches!(pg.server, Server::Primary(_)) && view.state.level >= UPGRADE_LEVEL
 }

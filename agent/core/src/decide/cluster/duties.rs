@@ -1,4 +1,5 @@
-//! What is due by a schedule, and who does it: one node at a time, another one if that is lost, and nobody twice.
+//! Decides when a scheduled job is due and assigns it to a node. A job runs on one node at a time, is reassigned if
+//! that node is lost, and completes at most once per due time.
 
 use super::{ClusterAction, CoordinatorView};
 use crate::cluster::{
@@ -16,20 +17,20 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 const ID: &str = "scheduled-work-has-a-node";
-/// For how long a node that has claimed something may not be heard of, or not speak of it.
+/// A job is lost when it has been missing from its node's reports for this long.
 const LOST_AFTER: Duration = Duration::from_secs(30);
-/// The same once it has sealed its claim: it may be writing its last object.
+/// The same for a sealed job, which may be writing its last object.
 const SEALED_LOST_AFTER: Duration = Duration::from_secs(180);
-/// How long after an attempt that failed the next one follows, times their number; milliseconds.
+/// The delay after a failed attempt, multiplied by the number of attempts.
 const RETRY_MS: u64 = 15_000;
-/// And no longer than this after it: what was ordered is tried until it comes off.
+/// The maximum of that delay. A requested job is retried until it succeeds.
 const RETRY_LONGEST_MS: u64 = 1_800_000;
-/// After so many attempts a due time is given up.
+/// A due time is skipped after this many failed attempts.
 const ATTEMPTS: u32 = 5;
-/// A primary is taken instead of a standby only so long after the due time; milliseconds.
+/// With `prefer-standby`, the primary is used only this long after the due time.
 const PRIMARY_AFTER_MS: u64 = 600_000;
 
-/// What to do about scheduled work, if anything.
+/// Returns the next decision about scheduled jobs, if any.
 pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
     let decided = DutyKind::ALL
         .into_iter()
@@ -38,7 +39,7 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
             Some(running) => watch(view, running),
             None => begin(view, kind),
         });
-    // What waits for a node holds nothing else up.
+    // A job that waits for a node must not delay the others.
     let mut waits = None;
     for decision in decided {
         if !decision.actions.is_empty() {
@@ -49,7 +50,7 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
     waits
 }
 
-/// Takes a claim away from a node that is lost, or that forgot it.
+/// Ends a job whose node is lost or no longer reports it.
 fn watch(view: &CoordinatorView<'_>, running: &Duty) -> Option<Decision<ClusterAction>> {
     let since = view.memory.duty_silent_since.get(&running.kind)?;
     let patience = if running.sealed {
@@ -76,7 +77,7 @@ fn watch(view: &CoordinatorView<'_>, running: &Duty) -> Option<Decision<ClusterA
     Some(change("duty-lost", DutyChange::End { record }))
 }
 
-/// Whether the node that has claimed `duty` speaks of it.
+/// Returns whether the node that claimed `duty` reports that it is running it.
 #[must_use]
 pub fn is_heard_of(duty: &Duty, report: Option<&NodeReport>) -> bool {
     report.is_some_and(|report| {
@@ -135,16 +136,16 @@ fn begin(view: &CoordinatorView<'_>, kind: DutyKind) -> Option<Decision<ClusterA
     }
 }
 
-/// What the schedule says.
+/// The state of a job's latest unhandled due time.
 enum Scheduled {
     Due(WallTime),
-    /// It was due, and is not done.
+    /// The job is too late or has failed too often, and this decision skips it.
     Over(Box<Decision<ClusterAction>>),
 }
 
 fn scheduled(view: &CoordinatorView<'_>, kind: DutyKind) -> Option<Scheduled> {
     let settings = &view.state.settings;
-    // Settings are checked before they are taken.
+    // Schedules are validated before they are stored.
     let schedule = Schedule::parse(kind.schedule(settings)).ok().flatten()?;
     let since = view.state.duties.since.get(&kind).copied().unwrap_or_default();
     let due = WallTime(schedule.last_due(view.wall.0, since.0)?);
@@ -181,7 +182,8 @@ fn change(rule: &str, change: DutyChange) -> Decision<ClusterAction> {
     Decision::act(rule, ClusterAction::Propose(Command::Duty(Box::new(change))))
 }
 
-/// The same on every node: clusters that share a store do not all begin at the same minute.
+/// Returns a start delay that is the same on every node but differs between clusters, so that clusters sharing a store
+/// do not all start at once.
 fn jitter_ms(cluster_id: &str, due: WallTime, settings: &Settings) -> u64 {
     let most = settings.backup_jitter_minutes.saturating_mul(60_000);
     if most == 0 {
@@ -194,12 +196,12 @@ fn jitter_ms(cluster_id: &str, due: WallTime, settings: &Settings) -> u64 {
     hash % most
 }
 
-/// Sorts by time, and tells attempts apart.
+/// Returns a job ID that sorts by due time and distinguishes attempts.
 fn label(kind: DutyKind, due: WallTime, attempt: u32) -> String {
     format!("{}-{:013}-{attempt}", kind.name(), due.0)
 }
 
-/// The node that does it: the standby that is least in the way and least behind.
+/// Chooses the node for a job: preferably the standby that affects commits least and has the lowest lag.
 fn candidate<'a>(
     view: &'a CoordinatorView<'_>,
     kind: DutyKind,
@@ -241,9 +243,9 @@ fn candidate<'a>(
     let best = fit.into_iter().min_by_key(|report| {
         let name = view.name(report.node);
         (
-            // One that did not manage it is asked again last.
+            // A node whose attempt failed is tried again last.
             tried.contains(name.as_str()),
-            // The only one whose word commits wait for.
+            // Avoid a standby that every commit must wait for.
             in_set(report.node),
             last.is_none_or(|last| last.node != name),
             lag(report),
@@ -276,7 +278,7 @@ fn candidate<'a>(
     })
 }
 
-/// For what needs no server: a node with the repositories, the primary's last.
+/// Chooses the node for a job that needs no server: any node with a repository, the primary's last.
 fn any_node<'a>(
     view: &'a CoordinatorView<'_>,
     kind: DutyKind,
@@ -304,7 +306,7 @@ fn any_node<'a>(
         .ok_or_else(|| "no node with a repository is reporting".to_owned())
 }
 
-/// Why a node is not asked; `None` if it may be.
+/// Returns why a node cannot run a job as a standby, or `None` if it can.
 fn unfit(view: &CoordinatorView<'_>, node: NodeId, end: Option<Lsn>) -> Option<String> {
     let state = &view.state;
     if state.holder == Some(node) {

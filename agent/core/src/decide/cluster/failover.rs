@@ -1,4 +1,4 @@
-//! The holder is gone, or was ended: release round, gate, grant.
+//! Failover: detects the end of the lease, collects pledges, evaluates the promotion gate and proposes the grant.
 
 use super::{ClusterAction, CoordinatorView, Round, candidate, stonith};
 use crate::cluster::{Cause, EpochChange, SwitchoverPhase, SyncRule, gate};
@@ -9,28 +9,29 @@ use crate::view::FenceReceipt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long the coordinator waits for the answers of nodes that were well a moment ago, once it could do without them.
+/// How long the coordinator waits for the pledges of responsive nodes once it could proceed without them.
 const WAIT_FOR_ANSWERS: Duration = Duration::from_millis(300);
 /// How long the target of a switchover, or the only standby with the logical slots, may take to pledge.
 const WAIT_FOR_TARGET: Duration = Duration::from_secs(5);
-/// A node that has reported within this time is counted on for an answer.
+/// A node that has reported within this time is expected to reply.
 const WELL: Duration = Duration::from_millis(750);
-/// How long after a question without enough answers it asks again.
+/// How long to wait for enough pledges before repeating the request.
 const ASK_AGAIN: Duration = Duration::from_millis(300);
-/// How old a voter's word about its promise may be.
+/// The maximum age of a reply about a promise, or of a report about the lease.
 const BOUND_FRESH: Duration = Duration::from_millis(1_000);
 /// After an outage, a suspended primary has this long to resume its lease.
 const FIRST_CHANCE: Duration = Duration::from_millis(500);
 
-/// Whether the holder's epoch has ended.
+/// Whether the current epoch has ended.
 pub(super) enum Assessment<'a> {
     Serving,
-    /// The decision asks the voters.
+    /// Not known yet. The decision polls the voters.
     Unknown(Decision<ClusterAction>),
     Ended(EndedEpoch<'a>),
 }
 
-/// The holder has proved that its server has ended, or a majority of the voters is no longer bound to it.
+/// An epoch whose lease holder has proved that its server has stopped, or to which a majority of the voters is no
+/// longer bound.
 pub(super) struct EndedEpoch<'a> {
     pub holder: NodeId,
     pub round: Option<&'a Round>,
@@ -53,7 +54,7 @@ impl EndedEpoch<'_> {
         Decision::act(rule, action)
     }
 
-    /// Repeats the question of `round` when it is time.
+    /// Repeats the pledge request of `round` once the retry interval has passed.
     pub fn ask_again(&self, view: &CoordinatorView<'_>, round: &Round) -> Decision<ClusterAction> {
         if view.now.since(round.asked) >= ASK_AGAIN {
             return self.ask("ask-release-again");
@@ -64,20 +65,20 @@ impl EndedEpoch<'_> {
 
 pub(super) fn assess<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Assessment<'a> {
     let next = view.state.epoch.next();
-    // The receipt of an agent's former life says nothing once its next one holds the lease.
+    // A receipt from an earlier incarnation is void once the restarted agent holds the lease.
     let receipt = view
         .memory
         .receipt
         .filter(|receipt| receipt.epoch == view.state.epoch)
         .filter(|receipt| !(holder_is_well(view, holder) && is_older(view, receipt, holder)));
     let round = view.memory.round.as_ref().filter(|round| round.epoch == next);
-    // A round that found no majority is void once the holder is seen well again.
+    // A round without a majority is void once the lease holder is healthy again.
     let round = round.filter(|round| {
         let released: BTreeSet<NodeId> = round.released.keys().copied().collect();
         receipt.is_some() || view.state.voters.majority(&released) || !holder_is_well(view, holder)
     });
     if receipt.is_none() && round.is_none() {
-        // A new holder needs a moment for its first renewal; until then nobody is bound to it.
+        // A new lease holder needs time for its first renewal. No voter is bound to it until then.
         if epoch_is_young(view) {
             return Assessment::Serving;
         }
@@ -118,7 +119,7 @@ fn grant_or_wait(
     ask: impl Fn(&str) -> Decision<ClusterAction>,
 ) -> Decision<ClusterAction> {
     let waited = view.now.since(round.asked);
-    // A holder whose lease ran out without a receipt is the one node that is not waited for: it is why we are here.
+    // Do not wait for a lease holder whose lease expired without a receipt. Its failure caused this round.
     let well: BTreeSet<NodeId> = round
         .pending
         .iter()
@@ -184,7 +185,7 @@ fn grant_or_wait(
         return decision;
     }
     if !well.is_empty() && view.now.since(round.started) < WAIT_FOR_ANSWERS {
-        // They may be ahead, and with them the next synchronous set is larger.
+        // Their positions may be ahead, and they would enlarge the next synchronous set.
         let until = round.started.plus(WAIT_FOR_ANSWERS);
         return Decision {
             reasons: gates,
@@ -198,7 +199,7 @@ fn grant_or_wait(
     }
 }
 
-/// In a switchover the operator's choice is worth a moment: another node is taken only if the target has pledged and is
+/// In a switchover, waits for the operator's target. Another node is chosen only if the target has pledged and is
 /// behind, or does not pledge in time.
 fn wait_for_target(
     view: &CoordinatorView<'_>,
@@ -213,7 +214,7 @@ fn wait_for_target(
         .as_ref()
         .filter(|running| running.epoch == view.state.epoch && running.phase == SwitchoverPhase::Stopping)?
         .to;
-    // It was to come back after a restart in its place, and has ended in another way: it may be gone.
+    // The target of an in-place restart is the primary itself. If it did not shut down cleanly, it may be gone.
     let stopped = change.receipt.is_some_and(|receipt| receipt.clean_end.is_some());
     if view.state.holder == Some(target) && !stopped {
         return None;
@@ -258,7 +259,7 @@ pub(super) fn holder_is_well(view: &CoordinatorView<'_>, holder: NodeId) -> bool
         .is_some_and(|held| held.epoch == view.state.epoch && !held.left.is_zero() && held.fenced.is_none())
 }
 
-/// Whether a majority of the voters has said lately that nothing binds it.
+/// Returns whether a majority of the voters has recently replied that no promise binds it.
 fn lease_over(view: &CoordinatorView<'_>) -> bool {
     let free: BTreeSet<NodeId> = view
         .memory
@@ -275,8 +276,8 @@ fn lease_over(view: &CoordinatorView<'_>) -> bool {
     view.state.voters.majority(&free)
 }
 
-/// If the coordinator's own voter is free, the others are asked whether they are. If it is no voter, or is bound,
-/// the others' words in their reports count.
+/// Polls the voters if the lease may have expired: the coordinator's own voter is no longer bound, or the reports show
+/// that a majority is not.
 fn ask_if_silent(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
     let next = view.state.epoch.next();
     let own = view.fresh(view.me).map(|report| report.voter.bound_for);
@@ -308,7 +309,7 @@ fn ask_if_silent(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> 
     Some(Decision::act("ask-the-voters", ClusterAction::AskBound { next, receipt }).because(reason))
 }
 
-/// Reasons to leave things as they are although the holder is in trouble.
+/// Returns a decision that postpones the failover, because automation is paused or the last failover was too recent.
 fn hold_back(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Option<Decision<ClusterAction>> {
     let by_hand = view.state.failover_order.is_some() || view.state.switchover.is_some();
     if let Some(pause) = &view.state.pause
@@ -345,9 +346,9 @@ fn hold_back(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Option<Decis
     Some(Decision::wait("no-flapping", reason).again(until, "the pause between failovers ends"))
 }
 
-/// How long an epoch has to last before a failover ends it by itself: nothing after a stable one, and twice as long for
-/// each short one in a row, up to `longest_ms`. A single second failure is answered at once; a network that comes and
-/// goes cannot drive the primary around.
+/// Returns how long an epoch must last before an automatic failover may end it. The delay is zero after a stable epoch,
+/// and doubles with each consecutive short one, up to `longest_ms`. A single second failure is therefore handled
+/// immediately, but an unstable network cannot keep moving the primary.
 fn pause_after(short_epochs: u32, longest_ms: u64) -> Duration {
     let doubled = if short_epochs == 0 {
         0
@@ -357,8 +358,8 @@ fn pause_after(short_epochs: u32, longest_ms: u64) -> Duration {
     Duration::from_millis(doubled.min(longest_ms))
 }
 
-/// A voter has pledged to the next epoch while the holder lives on: it can support the holder no more until that
-/// epoch is granted, so it is granted to the holder itself, which goes on without a stop.
+/// Resolves a pledge to the next epoch while the lease holder is healthy. That voter cannot support the holder until
+/// the epoch is granted, so it is granted to the holder itself, which continues without interruption.
 pub(super) fn mend_stray_pledge(
     view: &CoordinatorView<'_>,
     holder: NodeId,
@@ -382,7 +383,8 @@ pub(super) fn mend_stray_pledge(
     go_on_in_the_next(view, holder, "mend-stray-pledge", why, Clone::clone)
 }
 
-/// The holder goes on in the next epoch, without a stop, under the rule that `change` makes of the one in force.
+/// Grants the next epoch to the current lease holder without interrupting it. `change` derives the new synchronous rule
+/// from the current one.
 pub(super) fn go_on_in_the_next(
     view: &CoordinatorView<'_>,
     holder: NodeId,

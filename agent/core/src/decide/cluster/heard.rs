@@ -1,4 +1,4 @@
-//! What the coordinator keeps of the reports that have come in since it saw the newest epoch.
+//! The information that the coordinator accumulates from node reports during the current epoch.
 
 use super::CoordinatorMemory;
 use crate::cluster::ClusterState;
@@ -9,26 +9,27 @@ use crate::view::{ClusterView, PgObservation, Server};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// How much longer than its last word of its WAL a holder may be known to have lived. It reports several times in that time.
+/// The reported end of WAL is trusted only if the last renewal came at most this long after the report. The lease
+/// holder reports several times in that period.
 const WORD_HOLDS: Duration = Duration::from_millis(1_000);
 /// A voter that reported or answered within this time is in contact.
 const IN_CONTACT: Duration = Duration::from_millis(500);
 /// A longer loss of contact is an outage. The election of a Raft leader takes less.
 const OUTAGE: Duration = Duration::from_millis(1_250);
 
-/// How far the holder's WAL is known to reach, and how old that knowledge is.
+/// The known end of the lease holder's WAL, and the age of that information.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Word {
-    /// The furthest end that was heard of, from itself or from a standby that streams: it reaches no less far.
+    /// The highest end that the lease holder or a streaming standby has reported. This is a lower bound.
     pub end: Option<Position>,
-    /// When the holder last told of it itself. A standby tells what has reached it.
+    /// When the lease holder itself last reported its end. A standby knows only what it has received.
     pub told: Option<MonoTime>,
-    /// The last renewal that a voter tells of.
+    /// The time of the last renewal that a voter has reported.
     pub lived: Option<MonoTime>,
 }
 
 impl Word {
-    /// The end of the holder's WAL; `None` if it may have written much more since anybody heard of it.
+    /// Returns the end of the lease holder's WAL; `None` if it may have written much more since its last report.
     #[must_use]
     pub fn known_end(&self) -> Option<Position> {
         let told = self.told?;
@@ -57,8 +58,8 @@ impl CoordinatorMemory {
         }
     }
 
-    /// This node has become the coordinator after `previous`, which may be itself. Unless that was the primary's node,
-    /// the loss of the primary does not explain the change, but an outage does.
+    /// Records that this node has become the coordinator after `previous`, which may be itself. Unless that was the
+    /// primary's node, the loss of the primary does not explain the change, but an outage does.
     pub fn took_over(&mut self, previous: NodeId, state: &ClusterState, me: NodeId, now: MonoTime) {
         if state
             .holder
@@ -68,15 +69,15 @@ impl CoordinatorMemory {
         }
     }
 
-    /// Takes note of what the newest reports say.
+    /// Updates the memory from the latest reports.
     pub fn hear(&mut self, state: &ClusterState, reports: &ClusterView) {
         for (at, report) in reports.reports.values() {
             let position = report.pg.as_ref().and_then(PgObservation::position);
-            // An older copy in the place of the holder's data knows nothing of its end.
+            // Ignore the lease holder's position if its data directory was replaced by an older copy.
             let data = report.pg.as_ref().and_then(|pg| pg.data);
             let is_holders = state.holder == Some(report.node) && state.was_granted_with(data);
             if is_holders && position.is_some() {
-                // Before its promotion it is a standby, and its end that of an epoch before.
+                // Before its promotion, the lease holder is a standby with a position from an earlier epoch.
                 self.word.end = self.word.end.max(position);
                 self.word.told = self.word.told.max(Some(*at));
             } else if let Some(Server::Standby(standby)) = report.pg.as_ref().map(|pg| &pg.server)

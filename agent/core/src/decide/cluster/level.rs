@@ -1,4 +1,5 @@
-//! Raises the feature level once every member's agent understands a higher one, and puts it to use.
+//! Raises the feature level once every member's agent supports a higher one, and enables the features that need a
+//! migration.
 
 use super::failover::{go_on_in_the_next, holder_is_well};
 use super::{ClusterAction, CoordinatorView};
@@ -7,9 +8,11 @@ use crate::decide::Decision;
 use crate::ids::NodeId;
 use crate::time::MonoTime;
 
-/// Every member is asked, also those that are away: one that comes back must be able to read what was committed meanwhile. And
-/// there must have been a moment at which all of them understood it: while agents are upgraded one by one, one of them may go back
-/// before the last has come, and its report from before that is still there.
+/// Proposes a higher feature level if all members support it. That includes members that are down, because they must be
+/// able to read the log when they return.
+///
+/// All members must also have supported it at the same time. During a rolling upgrade, one agent may be downgraded
+/// before the last one is upgraded, while its earlier report is still recent.
 pub(super) fn raise(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
     if view.state.level >= FEATURE_LEVEL {
         return None;
@@ -30,15 +33,15 @@ pub(super) fn raise(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction
         let command = Command::RaiseLevel {
             level,
             at: view.wall,
-            // Whoever set a number meanwhile keeps it.
+            // Keep a number that an operator has set meanwhile.
             auto_standbys: view.state.auto_standbys && view.state.settings.version == 0,
         };
         Decision::act("raise-feature-level", ClusterAction::Propose(command))
     })
 }
 
-/// A rule that goes by names is replaced by one that names data directories, in an epoch of its own, since standbys carry
-/// their names for the length of one.
+/// Replaces a rule that identifies nodes by name with one that identifies data directories. This needs a new epoch,
+/// because a standby's `application_name` is fixed for an epoch.
 pub(super) fn name_the_data(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Decision<ClusterAction>> {
     let by_name = view.state.sync_rule().filter(|rule| !rule.names_data())?;
     let calm = !view.state.sync_unsettled() && view.state.promotion.is_some() && holder_is_well(view, holder);

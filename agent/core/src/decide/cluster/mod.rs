@@ -1,5 +1,7 @@
-//! What the cluster should commit next. Runs on the Raft leader, the *coordinator*; safety never depends on there being
-//! only one: every grant is a compare-and-set, and its gate is checked again when it is applied.
+//! Decides what the cluster commits next. Runs on the Raft leader, the *coordinator*.
+//!
+//! Safety does not depend on there being only one coordinator. Every grant is a compare-and-set, and is applied only if
+//! the promotion gate's result still holds.
 
 mod candidate;
 mod creation;
@@ -30,7 +32,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// All that the coordinator's decision may look at.
+/// All inputs of the coordinator's decision.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CoordinatorView<'a> {
     /// The coordinator's own node.
@@ -43,101 +45,102 @@ pub struct CoordinatorView<'a> {
     pub memory: CoordinatorMemory,
 }
 
-/// What the coordinator remembers between two looks; a new coordinator starts with none of it.
+/// The state that the coordinator keeps between decisions. A new coordinator starts with an empty one.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CoordinatorMemory {
-    /// The newest proof that the holder of the newest epoch has ended its server.
+    /// The latest fence receipt of the current epoch's lease holder.
     pub receipt: Option<FenceReceipt>,
-    /// How much longer each voter is bound, by its last answer, and when it gave it.
+    /// Each voter's last reply: when it arrived, and how much longer the voter was bound.
     pub bound: BTreeMap<NodeId, (MonoTime, Duration)>,
-    /// The release round under way.
+    /// The release round in progress.
     pub round: Option<Round>,
-    /// Since when this coordinator has seen the newest epoch.
+    /// When this coordinator first saw the current epoch.
     pub epoch_since: Option<MonoTime>,
-    /// How many epochs in a row, up to the one before this, have lasted less than `failover_pause_ms`.
+    /// The number of consecutive epochs before this one that lasted less than `failover_pause_ms`.
     pub short_epochs: u32,
-    /// Since when this coordinator has seen the switchover under way in its phase.
+    /// When this coordinator first saw the current phase of the switchover.
     pub switchover_since: Option<MonoTime>,
-    /// Since when a pledge beyond the newest epoch has been seen while the holder was well.
+    /// Since when a pledge beyond the current epoch has been seen while the lease holder was healthy.
     pub stray_pledge_since: Option<MonoTime>,
-    /// What this coordinator has tried to turn the holder of the newest epoch off.
+    /// This coordinator's attempts to power off the current lease holder.
     pub stonith: Option<StonithProgress>,
-    /// Since when nothing was heard of a claimed duty.
+    /// Since when each running scheduled job has been missing from its node's reports.
     pub duty_silent_since: BTreeMap<DutyKind, MonoTime>,
-    /// When a majority of the voters was last heard from.
+    /// The last contact with a majority of the voters.
     #[serde(default)]
     pub contact: Option<MonoTime>,
     /// When that contact was restored after an outage.
     #[serde(default)]
     pub reconnected: Option<MonoTime>,
-    /// What was heard of the holder of the newest epoch.
+    /// The known end of the current lease holder's WAL.
     #[serde(default)]
     pub word: Word,
-    /// Since when each member's agent is known to understand a higher feature level than the cluster has.
+    /// Since when each member's agent is known to support a higher feature level than the cluster's.
     #[serde(default)]
     pub understands: BTreeMap<NodeId, MonoTime>,
 }
 
-/// Attempts to turn a holder's machine off. A new coordinator begins anew: to turn off what is off changes nothing.
+/// Attempts to power off a lease holder's machine. A new coordinator starts over, which is safe because power-off is
+/// idempotent.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct StonithProgress {
-    /// The epoch whose holder is meant.
+    /// The epoch whose lease holder is being powered off.
     pub epoch: Epoch,
-    /// Attempts that have ended.
+    /// The number of finished attempts.
     pub tries: u32,
-    /// When the last one ended; `None` while one is under way.
+    /// When the last attempt ended; `None` while one is in progress.
     pub ended: Option<MonoTime>,
-    /// Why the last one failed.
+    /// The error of the last attempt.
     pub failure: Option<String>,
 }
 
-/// The answers to `Release`.
+/// The replies to [`ClusterAction::AskRelease`] for one epoch.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Round {
-    /// The epoch that was pledged to.
+    /// The epoch that the nodes are asked to pledge to.
     pub epoch: Epoch,
     pub started: MonoTime,
-    /// When it was last asked.
+    /// When the request was last sent.
     pub asked: MonoTime,
-    /// Who has pledged, with the newest position that it told.
+    /// The nodes that have pledged, each with its latest reported position.
     pub released: BTreeMap<NodeId, Release>,
-    /// Who has not answered the last question yet.
+    /// The nodes that have not replied to the last request yet.
     pub pending: BTreeSet<NodeId>,
 }
 
-/// One thing that the coordinator wants done.
+/// An action that the coordinator's driver executes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub enum ClusterAction {
-    /// Has a command committed.
+    /// Proposes a command to Raft.
     Propose(Command),
-    /// Asks every member how much longer it is bound; changes nothing there.
+    /// Asks every member how much longer it is bound by its promise. No member pledges.
     AskBound {
         next: Epoch,
         receipt: Option<FenceReceipt>,
     },
-    /// Asks every member to pledge to `epoch`, and its standby to stop receiving. `wait_for`: a standby first waits a
-    /// moment until it has the WAL up to there.
+    /// Asks every member to pledge to `epoch` and disconnect its standby from the upstream. With `wait_for`, a standby
+    /// first waits briefly to receive the WAL up to that LSN.
     AskRelease {
         epoch: Epoch,
         receipt: Option<FenceReceipt>,
         wait_for: Option<Lsn>,
     },
-    /// Has the machine of `node`, which held `epoch`, turned off, beside everything else; the proof comes as
+    /// Powers off the machine of `node`, the lease holder of `epoch`, in the background. The proof is committed as
     /// [`Command::RecordStonith`].
     TurnOff { node: NodeId, epoch: Epoch },
 }
 
-/// A report older than this says nothing about the present.
+/// The age beyond which a report is stale.
 pub const FRESH: Duration = Duration::from_millis(3_000);
 
 /// A procedure fails if a node that it needs has not reported for this long.
 const NODE_LOST_AFTER: Duration = Duration::from_secs(300);
 
-/// The rule by which nothing has to be done for a cluster with a primary.
+/// The rule of the decision for a cluster with a healthy primary and nothing to do.
 pub const HOLDER_IS_WELL: &str = "holder-is-well";
 
-/// Decides.
+/// Returns the coordinator's next actions.
 #[must_use]
 pub fn decide(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
     if view.state.cluster_id.is_empty() {
@@ -195,7 +198,7 @@ impl CoordinatorView<'_> {
         silent_since.is_some_and(|since| self.now.since(since) > NODE_LOST_AFTER)
     }
 
-    /// By the node's own report: the primary may not have noticed yet that the old connection is gone.
+    /// Uses the node's own report, because the primary may not have noticed yet that an old connection is gone.
     fn streams(&self, node: NodeId) -> bool {
         let pg = self.fresh(node).and_then(|report| report.pg.as_ref());
         let receiver = pg.and_then(|pg| match &pg.server {
@@ -205,12 +208,12 @@ impl CoordinatorView<'_> {
         receiver.is_some_and(|receiver| receiver.streaming)
     }
 
-    /// The data directory that a node has, by its last word.
+    /// Returns the data directory ID in the node's latest report, unless that is stale.
     fn data_of(&self, node: NodeId) -> Option<DataId> {
         self.fresh(node)?.pg.as_ref()?.data
     }
 
-    /// Has a grant committed that these gates let through.
+    /// Returns the action that proposes a grant, with the checks that it passed.
     fn grant(&self, change: EpochChange, gates: &[Reason]) -> ClusterAction {
         let mut change = change.decided_in(&self.state, gates);
         // Agents of an earlier level would drop the field.
@@ -220,7 +223,7 @@ impl CoordinatorView<'_> {
         ClusterAction::Propose(Command::ChangeEpoch(Box::new(change)))
     }
 
-    /// The steps up to now whose beginning this coordinator has seen.
+    /// Returns the durations of the steps so far whose start this coordinator has seen.
     fn steps(&self) -> Vec<(String, u64)> {
         let Some(round) = &self.memory.round else {
             return Vec::new();

@@ -1,5 +1,5 @@
-//! Ends a pause, and the maintenance of a member, that was ordered for a time. Whatever else is the matter: a cluster whose primary is lost
-//! while it is paused waits for just that.
+//! Ends a timed pause or maintenance when it expires. This takes precedence over all other decisions, because a
+//! failover may be waiting for the pause to end.
 
 use super::{ClusterAction, CoordinatorView};
 use crate::cluster::Command;

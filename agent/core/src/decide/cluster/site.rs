@@ -1,4 +1,4 @@
-//! Which node of a standby cluster streams from the source cluster.
+//! Chooses the standby leader: the node of a standby cluster that streams from the source cluster.
 
 use super::{ClusterAction, CoordinatorView};
 use crate::cluster::{Command, Following, SiteAct};
@@ -20,7 +20,7 @@ pub(super) fn command(view: &CoordinatorView<'_>, act: SiteAct) -> Command {
     }
 }
 
-/// `None` unless this is a standby cluster.
+/// Returns `None` unless this is a standby cluster.
 pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
     let following = view.state.following.as_ref()?;
     let best = leader(view).filter(|node| !may_find_data(view, following, *node));
@@ -30,7 +30,7 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
     })
 }
 
-/// The lead node, once that is `best`. Until then, what to do about it.
+/// Returns the standby leader once it is `best`. Until then, the error is the decision that appoints it or waits.
 pub(super) fn appoint(
     view: &CoordinatorView<'_>,
     best: Option<NodeId>,
@@ -53,7 +53,8 @@ pub(super) fn appoint(
     Ok(lead)
 }
 
-/// Whether `best` would copy the source cluster although a node that has not reported yet may hold a restored backup.
+/// Returns whether `best` would copy the source cluster although a node that has not reported yet may hold a restored
+/// backup.
 fn may_find_data(view: &CoordinatorView<'_>, following: &Following, best: NodeId) -> bool {
     let is_empty = server(view, best).is_some_and(|pg| pg.control.is_none());
     let is_new = view.state.creator.is_none() && view.wall.0.abs_diff(following.since.0) < DATA_AWAITED_MS;
@@ -78,7 +79,7 @@ pub(super) fn standby<'a>(view: &'a CoordinatorView<'_>, node: NodeId) -> Option
     }
 }
 
-/// The nodes that can be asked for it: none that an operator keeps out.
+/// Returns the reporting data nodes that are neither fenced nor in maintenance.
 fn fit<'a>(view: &'a CoordinatorView<'_>) -> impl Iterator<Item = NodeId> + 'a {
     let state = &view.state;
     let data = state.data_members().map(|(node, _)| node);
@@ -86,7 +87,7 @@ fn fit<'a>(view: &'a CoordinatorView<'_>) -> impl Iterator<Item = NodeId> + 'a {
         .filter(|node| server(view, *node).is_some())
 }
 
-/// Who streams from the other site: as long as it can, whoever does.
+/// Chooses the standby leader. The current one is kept as long as it is equally able to stream.
 fn leader(view: &CoordinatorView<'_>) -> Option<NodeId> {
     let state = &view.state;
     let worth = |node: NodeId| {
@@ -104,7 +105,7 @@ fn leader(view: &CoordinatorView<'_>) -> Option<NodeId> {
     fit(view).max_by_key(|node| worth(*node))
 }
 
-/// Who has most of what was received. Without its leader a site may have it on another node.
+/// Returns the promotable node with the most WAL. If the standby leader is down, that is another node.
 pub(super) fn furthest(view: &CoordinatorView<'_>) -> Option<NodeId> {
     let state = &view.state;
     let candidates = fit(view).filter(|node| state.held_back(*node).is_none());

@@ -1,4 +1,5 @@
-//! Turning the machine of a lost holder off, beside the promotion path: the gate says whether a grant waits for it.
+//! Powers off the machine of a lost lease holder, concurrently with the failover. The promotion gate decides whether a
+//! grant waits for it.
 
 use super::{ClusterAction, CoordinatorView, Round, candidate};
 use crate::cluster::{StonithMode, own_word};
@@ -9,7 +10,8 @@ use std::collections::BTreeMap;
 
 const ID: &str = "fence-device-works";
 
-/// `decision`, with the order to turn the holder off where that is wanted and has not been done.
+/// Adds a power-off of the lease holder to `decision`, if STONITH is enabled and the holder is not yet known to be
+/// fenced.
 pub(super) fn beside(
     view: &CoordinatorView<'_>,
     holder: NodeId,
@@ -27,7 +29,8 @@ pub(super) fn beside(
     }
     let name = view.name(holder);
     if holder == view.me {
-        // This very agent lives, and ends its server itself: that is quicker, and its receipt says more.
+        // The lease holder's agent is this one, so it is alive and kills its server itself. That is faster, and its
+        // receipt is a stronger proof.
         return decision;
     }
     let progress = view

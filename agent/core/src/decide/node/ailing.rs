@@ -1,14 +1,13 @@
-//! A server that runs and does not work: it hangs, its disk stalls or is full, its connections are used up, or it dies
-//! again and again.
+//! Rules for a server that is running but unhealthy.
 //!
-//! * **It hangs, or its disk stalls**: it is fenced only on evidence that it serves no one, and only if another node can
-//!   take over. Anything less raises an alert.
-//! * **Its WAL volume is full**: it is switched over to a node that has room. Where none has, it stays.
-//! * **Its connections are used up**: that is load, not failure. It is named, and nothing is done.
-//! * **It dies again and again**: the lease is given up, and starts are spread out.
+//! * **Hung server or stalled disk**: the server is fenced only on evidence that it serves no client, and only if
+//!   another node can take over. Anything less raises an alert.
+//! * **Full WAL volume**: the primary switches over to a node with free space. If there is none, it stays.
+//! * **Exhausted connections**: this is load, not failure, so it is only reported.
+//! * **Crash loop**: the lease is released, and restarts are delayed.
 //!
-//! Nothing is done to a server while automation is paused or its node is in maintenance: whoever stopped it may be at
-//! work on it.
+//! The agent takes no action while the cluster is paused or the node is in maintenance, because an operator may be
+//! working on the server.
 
 use super::successor::successor;
 use super::{Decision, NodeAction, NodeView};
@@ -36,14 +35,16 @@ pub const AILMENTS: [&str; 12] = [
     "hooks-succeed",
     "commits-reach-another-site",
 ];
-/// The pause before the next start of a server that does not stay up; it doubles with each further end.
+/// The delay before restarting a crash-looping server. It doubles with each further crash.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-/// How long a switchover that did not come off is not repeated, milliseconds.
+/// The interval after which a failed switchover is attempted again.
 const HAND_OVER_EVERY_MS: u64 = 60_000;
 
-/// Whether the holder has to give its lease up although agent and server live. Looks at nothing that a hung disk or a
-/// busy loop could keep from being current but the probes, so it can be asked beside the loop.
+/// Decides whether the lease holder must fence its server although agent and server are running.
+///
+/// Apart from the probe results, it uses no input that a hung disk or a busy node loop could make stale, so it can be
+/// called concurrently with that loop.
 #[must_use]
 pub fn give_way(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     if !serves_under_lease(view) || view.lease.just_resumed || hands_off(view).is_some() {
@@ -81,7 +82,7 @@ pub fn give_way(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     None
 }
 
-/// A switchover away from a WAL volume that is full, before the server dies of it.
+/// Proposes a switchover if the WAL volume is full, before the server crashes.
 pub(super) fn hand_over_for_room(view: &NodeView<'_>) -> Option<NodeAction> {
     let reserve = view.state.settings.disk_reserve_bytes;
     let full = view.pg.vitals.wal_disk()?.is_full(reserve);
@@ -89,7 +90,7 @@ pub(super) fn hand_over_for_room(view: &NodeView<'_>) -> Option<NodeAction> {
     if !full || ordered || hands_off(view).is_some() {
         return None;
     }
-    // One name for the attempts of a minute: what did not come off is not repeated at once.
+    // Attempts within one minute share a request ID, so that a failed one is not repeated immediately.
     let attempt = view.now.0 / HAND_OVER_EVERY_MS;
     let request = RequestId(format!(
         "{}-{}-e{}-{attempt}",
@@ -107,7 +108,7 @@ pub(super) fn hand_over_for_room(view: &NodeView<'_>) -> Option<NodeAction> {
     }))
 }
 
-/// How much longer a server that dies again and again is left alone; `None` if it may be started.
+/// Returns the remaining delay before a crash-looping server may be started; `None` if it may be started now.
 pub(super) fn pause_between_starts(vitals: &Vitals) -> Option<Duration> {
     let ago = Duration::from_millis(vitals.crashed_ms_ago?);
     let beyond = vitals.crashes.checked_sub(CRASH_LOOP)?;
@@ -115,18 +116,18 @@ pub(super) fn pause_between_starts(vitals: &Vitals) -> Option<Duration> {
     pause.checked_sub(ago).filter(|left| !left.is_zero())
 }
 
-/// Whether the server has been without an answer for long enough.
+/// Returns whether a probe has been unanswered for `hang_after_ms`.
 pub(super) fn hangs(view: &NodeView<'_>) -> bool {
     let (_, pulse) = view.pg.vitals.slowest();
     pulse.silent_ms >= view.state.settings.hang_after_ms
 }
 
-/// A server that waits for its disk is not helped by a restart.
+/// Returns whether a disk probe is late. A restart does not help a server that is waiting for its disk.
 fn waits_for_its_disk(vitals: &Vitals) -> bool {
     vitals.slowest_disk().is_some_and(|disk| disk.pulse.is_late())
 }
 
-/// The folder whose disk has stalled, and for how long.
+/// Returns the path of a stalled disk and a description of the stall, if any.
 fn stalled(view: &NodeView<'_>) -> Option<(String, String)> {
     let vitals = &view.pg.vitals;
     let disk = vitals.disks.iter().max_by_key(|disk| vitals.stalled_ms(disk))?;
@@ -154,7 +155,7 @@ fn serves_under_lease(view: &NodeView<'_>) -> bool {
         && matches!(view.pg.server, Server::Primary(_) | Server::Unresponsive { .. })
 }
 
-/// Why nothing is done about what ails the server.
+/// Returns a hint if a pause or maintenance keeps the agent from acting on a health problem.
 fn hands_off(view: &NodeView<'_>) -> Option<&'static str> {
     if view.state.pause.is_some() {
         Some("The agent takes no action while the cluster is paused. Run \"pgctl resume\".")
@@ -168,7 +169,7 @@ fn hands_off(view: &NodeView<'_>) -> Option<&'static str> {
     }
 }
 
-/// What ails this node's server or its disks, and what follows from it.
+/// Returns a failed check for each health problem of this node's server and disks.
 pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
     let vitals = &view.pg.vitals;
     let holds = view.state.holder == Some(view.me);

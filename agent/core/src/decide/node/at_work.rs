@@ -1,10 +1,11 @@
-//! A server that something is being done to: it is left to that, unless it has to end.
+//! Decisions while an operation is running on the server. The operation is not disturbed unless the server must be
+//! stopped.
 
 use super::{Decision, NodeAction, NodeView, ailing, fenced, give_way, primary};
 use crate::reason::Reason;
 
-/// What to do while `doing` is at work on the server. What was seen of the server may be half of a change, so nothing is
-/// concluded from it; an end that was ordered, or that the probes ask for, does not wait.
+/// Decides while the operation `doing` is running. Observations may show a partial change, so no action is derived from
+/// them. Only a stop that an operator requested or the probes require is not postponed.
 #[must_use]
 pub fn decide_at_work(view: &NodeView<'_>, doing: &str) -> Decision<NodeAction> {
     let holds = view.state.holder == Some(view.me) && view.lease.fenced < view.state.epoch;

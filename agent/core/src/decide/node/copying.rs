@@ -1,5 +1,5 @@
-//! Where a node without data gets its copy from, cheapest for the primary first: a backup of a repository, with the WAL
-//! since then from the archive; another standby; the primary.
+//! Chooses the source from which a node without data gets its copy. In order of increasing load on the primary: a
+//! backup from a repository with archived WAL, another standby, or the primary.
 
 use super::standby::{holder_serves, wait_for_source};
 use super::{BackupSight, Decision, NodeAction, NodeView};
@@ -11,12 +11,13 @@ use crate::view::{NodeReport, Server};
 use serde::{Deserialize, Serialize};
 
 const ID: &str = "copy-spares-the-primary";
-/// The rule that waits until somebody has looked for a backup.
+/// The rule of the decision that waits until the repositories have been searched for a backup.
 pub const LOOK_FOR_A_BACKUP: &str = "look-for-a-backup";
-/// So much WAL may always be replayed after a restore, bytes: it costs less than what is around it.
+/// This many bytes of WAL may always be replayed after a restore, however small the backup. Their cost is below the
+/// fixed cost of a copy.
 const REPLAY_ALWAYS: u64 = 256 << 20;
 
-/// A rung of the ladder above the last one, which is the primary.
+/// A source of a copy other than the last resort, the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Rung {
@@ -24,7 +25,7 @@ pub enum Rung {
     Standby,
 }
 
-/// What to do about a node that has no data.
+/// Decides for a node that has no data directory.
 pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
     if let Err(at) = view.may_copy() {
         return Decision::rest("copy-failed").again(at, "try to copy again");
@@ -90,7 +91,8 @@ fn from_primary(
     ))
 }
 
-/// The backup to restore; `Ok(None)` while it is not known whether there is one.
+/// Returns the backup to restore; `Ok(None)` until the repositories have been searched. The error explains why none is
+/// usable.
 fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a BackupSight>, String> {
     if view.memory.failed_rungs.contains(&Rung::Repository) {
         return Err("the last restore from a backup failed".to_owned());
@@ -130,7 +132,7 @@ fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a BackupSight>
     Ok(Some(backup))
 }
 
-/// The standby that is least behind, of those that stream in this epoch.
+/// Returns the most advanced standby that streams in this epoch.
 fn from_standby(view: &NodeView<'_>, holder: NodeId) -> Result<NodeId, String> {
     if view.memory.failed_rungs.contains(&Rung::Standby) {
         return Err("the last copy from a standby failed".to_owned());
@@ -149,7 +151,7 @@ fn from_standby(view: &NodeView<'_>, holder: NodeId) -> Result<NodeId, String> {
         .ok_or_else(|| "no eligible standby is streaming".to_owned())
 }
 
-/// How far the standby's WAL reaches, if it follows the holder of this epoch and is well.
+/// Returns a standby's end of WAL if it is healthy and streams in the current epoch.
 pub(super) fn streams(view: &NodeView<'_>, report: &NodeReport) -> Option<Lsn> {
     let pg = report.pg.as_ref()?;
     let Server::Standby(standby) = &pg.server else {

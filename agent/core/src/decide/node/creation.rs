@@ -1,4 +1,4 @@
-//! Before the first epoch: one node creates the database, or brings the one it has.
+//! Bootstrap on a node: before the first epoch, one node runs `initdb` or supplies its existing data directory.
 
 use super::{Decision, NodeAction, NodeView};
 use crate::cluster::Command;
@@ -63,7 +63,7 @@ fn create(view: &NodeView<'_>) -> Decision<NodeAction> {
             Ok(()) => Decision::act("create-the-database", NodeAction::CreateDatabase),
             Err(at) => Decision::rest("creation-failed").again(at, "try to create the database again"),
         },
-        // An agent that has just started may not know of the later epochs yet.
+        // A newly started agent may not have applied the later epochs yet.
         Server::Down if view.memory.broken => Decision::wait(
             "data-broken",
             Reason::shut(
@@ -75,7 +75,8 @@ fn create(view: &NodeView<'_>) -> Decision<NodeAction> {
         Server::Down => Decision::act("start-to-be-promoted", NodeAction::Start { conf: view.alone() }),
         Server::Standby(_) => tell_the_system_id(view),
         Server::Primary(_) if view.memory.keeps_running => tell_the_system_id(view),
-        // Data that was brought along and runs as a primary outside any epoch: it becomes a standby first, like all.
+        // An existing data directory that runs as a primary outside any epoch must restart as a standby, like every
+        // server.
         Server::Primary(_) => Decision::act(
             "end-the-ungoverned-server",
             NodeAction::Shutdown {

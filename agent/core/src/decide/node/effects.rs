@@ -4,7 +4,7 @@ use super::NodeView;
 use crate::reason::Reason;
 use serde::{Deserialize, Serialize};
 
-/// Something that the agent derives from the cluster state and keeps applying until it succeeds.
+/// A configured behavior that the agent derives from the cluster state and keeps applying until it succeeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Effect {

@@ -1,4 +1,4 @@
-//! A node that an operator keeps out: its server is ended and stays down until `pgctl unfence`.
+//! Decisions for a manually fenced node. Its server is stopped and stays down until `pgctl unfence`.
 
 use super::{Decision, NodeAction, NodeView};
 use crate::cluster::HandFence;
@@ -13,7 +13,7 @@ pub(super) fn decide(view: &NodeView<'_>, fence: &HandFence) -> Decision<NodeAct
         format!("Run \"pgctl unfence {}\".", view.state.name_of(view.me)),
     );
     if view.state.holder == Some(view.me) && view.lease.fenced < epoch {
-        // Its receipt lets the others go on at once.
+        // The fence receipt lets the other nodes fail over immediately.
         let why = "an operator fenced this node".to_owned();
         return Decision::act("fenced-by-hand", NodeAction::Fence { epoch, why }).because(reason);
     }

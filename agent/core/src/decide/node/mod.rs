@@ -1,8 +1,8 @@
-//! What this node's PostgreSQL should do next.
+//! Decides the next action for this node's PostgreSQL server.
 //!
-//! There is one way to become primary: a server is always started as a standby and is promoted under a grant
-//! ([`primary`]). A server that is found writable without one is ended. Everything else follows the holder
-//! ([`standby`]), or waits.
+//! There is one way to become primary: a server always starts as a standby, and is promoted under a grant
+//! ([`primary`]). A server that is found writable without a grant is killed. Every other server follows the lease
+//! holder ([`standby`]), or waits.
 
 mod ailing;
 mod at_work;
@@ -48,7 +48,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// All that a node's decision may look at.
+/// All inputs of a node's decision.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeView<'a> {
     pub me: NodeId,
@@ -59,16 +59,17 @@ pub struct NodeView<'a> {
     pub pledge: Epoch,
     pub lease: LeaseView,
     pub pg: PgObservation,
-    /// What the server's include file says; `None` before this agent has written it.
+    /// The content of the server's include file; `None` until this agent has written it.
     pub conf: Option<Conf>,
-    /// The newest report of the holder, if it is fresh.
+    /// The lease holder's latest report, unless it is stale.
     pub holder: Option<Shared<NodeReport>>,
-    /// The newest reports of the other nodes, those that are fresh.
+    /// The other nodes' latest reports, excluding stale ones.
     pub peers: Vec<Shared<NodeReport>>,
     pub memory: NodeMemory,
-    /// The watchdog, where one is configured.
+    /// The watchdog, if one is configured.
     pub watchdog: Option<WatchdogReport>,
-    /// The newest complete backup of the repositories, if there is one; `None` while nobody has looked.
+    /// The latest complete backup in the repositories: `None` until they were searched, and `Some(None)` if there is
+    /// none.
     pub backup: Option<Option<BackupSight>>,
 }
 
@@ -77,23 +78,23 @@ pub struct NodeView<'a> {
 pub struct BackupSight {
     pub id: String,
     pub timeline: TimelineId,
-    /// The WAL from here to `stop` makes it consistent.
+    /// The WAL from `start` to `stop` makes the backup consistent.
     pub start: Lsn,
     pub stop: Lsn,
-    /// Of its files.
+    /// The total size of its files.
     pub bytes: u64,
 }
 
-/// What the lease thread says.
+/// The state of the lease thread.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseView {
     /// The epoch for which this node renews, or last renewed.
     pub epoch: Epoch,
-    /// It holds a valid lease for that epoch.
+    /// Whether this node holds a valid lease for that epoch.
     pub valid: bool,
-    /// The newest epoch whose server this agent has ended: it never holds that epoch again.
+    /// The latest epoch whose server this agent has stopped. The node never holds that epoch again.
     pub fenced: Epoch,
-    /// Why this node has no guard, and so no lease; `None` while it has one, or needs none.
+    /// The reason why this node has no guard, and therefore no lease; `None` if it has one or needs none.
     pub unguarded: Option<String>,
     /// The lease has expired and the server is frozen, but the lease can resume.
     #[serde(default)]
@@ -106,58 +107,59 @@ pub struct LeaseView {
     pub inherited: bool,
 }
 
-/// What the driver remembers between two looks. Losing it costs time, never safety.
+/// The state that the driver keeps between decisions. Losing it costs time, never safety.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeMemory {
-    /// The gate was opened under this epoch, by this agent.
+    /// The epoch in which this agent has started to accept writes.
     pub gate: Option<Epoch>,
-    /// The data is known to lie on the line of this epoch's holder. Kept on disk.
+    /// The data is known to be in the timeline history of this epoch's lease holder. Stored on disk.
     pub lineage: Option<Epoch>,
-    /// A rewind was begun and has not ended well: the data directory is not to be started. Kept on disk.
+    /// A rewind was started and has not succeeded, so the server must not be started. Stored on disk.
     pub broken: bool,
-    /// The data were rewound or restored, and have not been consistent since: they need WAL from an upstream. Kept on disk.
+    /// The data was rewound or restored and has not been consistent since, so it needs WAL from an upstream. Stored on
+    /// disk.
     #[serde(default)]
     pub rewound: bool,
-    /// The data was found to leave the line of this epoch's holder.
+    /// The data was found to have diverged from this epoch's lease holder.
     pub diverged: Option<Epoch>,
-    /// A rewind to this epoch's holder failed again and again for a cause that repeating does not mend: the next rung of the
-    /// ladder is a new copy.
+    /// Rewinding to this epoch's lease holder failed repeatedly for a permanent cause, so the node must be
+    /// reinitialized.
     pub rewind_failed: Option<Epoch>,
-    /// A point in the WAL written after every walsender was told of this rule.
+    /// The WAL marker written after every WAL sender was notified of this rule.
     pub sync_mark: Option<(SyncRule, Lsn)>,
     /// When each missing member of the synchronous set last confirmed WAL.
     pub absent_since: BTreeMap<NodeId, MonoTime>,
     #[serde(default)]
     pub presence: Presence,
-    /// Since when this standby has not been streaming although it should.
+    /// Since when this standby has not been streaming although it has an upstream.
     pub not_streaming_since: Option<MonoTime>,
     #[serde(default)]
     pub recovery: Recovery,
-    /// The checkpoint before this switchover was made.
+    /// The switchover whose preparatory checkpoint has completed.
     pub checkpoint_for: Option<RequestId>,
     /// Since when a writable server without a valid lease is being adopted.
     pub adopting_since: Option<MonoTime>,
-    /// The last attempt of a long job failed at this time; it is not repeated at once.
+    /// When the last attempt of a long job failed. The next one is delayed.
     pub job_failed_at: Option<MonoTime>,
-    /// How many long jobs have failed since one succeeded.
+    /// The number of consecutive failures of long jobs.
     #[serde(default)]
     pub jobs_failed: u32,
-    /// Ways to a copy that did not come off in this epoch.
+    /// The sources from which a copy has failed in this epoch.
     #[serde(default)]
     pub failed_rungs: BTreeSet<Rung>,
-    /// The number of the agent's start.
+    /// The agent's incarnation.
     #[serde(default)]
     pub start: u64,
-    /// The order of restarts in whose turn this node's server was started last.
+    /// The rolling restart for which this node's server was last started.
     #[serde(default)]
     pub restarted_for: Option<RequestId>,
-    /// A server that runs when the cluster begins is to go on running.
+    /// Whether a server that is running at bootstrap is adopted without a restart.
     #[serde(default)]
     pub keeps_running: bool,
-    /// An operator wants the data copied anew.
+    /// Whether an operator has requested a reinitialization.
     #[serde(default)]
     pub copy_ordered: bool,
-    /// The data directory is that of a restore of the whole cluster, or is to become it. Kept on disk.
+    /// Set if the data directory is, or is being replaced by, that of an in-place restore. Stored on disk.
     #[serde(default)]
     pub restored: Option<RestoredData>,
     /// The agent stopped the server and has not started it since.
@@ -171,45 +173,46 @@ pub struct NodeMemory {
     pub failing_effects: BTreeMap<Effect, String>,
 }
 
-/// What a restore of the whole cluster has done to a data directory.
+/// The progress of an in-place restore on this node's data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredData {
-    /// Of the restore.
+    /// The ID of the restore.
     pub id: RequestId,
-    /// Of the target that it was restored to.
+    /// The round whose target the data was restored to.
     pub round: u32,
-    /// The backup is there as a whole. Until then the data directory is empty, or the old one.
+    /// Whether the backup has been restored completely. Until then the data directory is empty, or still the old one.
     pub ready: bool,
-    /// The backup that it began with.
+    /// The backup that was restored.
     pub backup: String,
 }
 
-/// What the agent's include file tells the server.
+/// The settings in the agent's include file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conf {
     pub upstream: Option<Upstream>,
     pub slot: Option<String>,
     pub synchronous_standby_names: String,
-    /// The physical slots of those standbys: whoever reads changes of rows gets none that a failover would lose.
+    /// The physical slots of the synchronous standbys, so that logical replication consumers receive no change that a
+    /// failover would lose.
     #[serde(default)]
     pub synchronous_slots: Vec<String>,
     pub slot_budget_bytes: u64,
-    /// Clients are kept out, and those that are in are ended.
+    /// Whether to reject new clients and terminate existing sessions.
     #[serde(default)]
     pub refuse_clients: bool,
-    /// The cluster follows another one and promotes no node without an operator's request.
+    /// Whether this is a standby cluster, which promotes no node without an operator's request.
     #[serde(default)]
     pub standby_cluster: bool,
     /// `recovery_min_apply_delay`.
     #[serde(default)]
     pub apply_delay_ms: u64,
-    /// What the cluster's settings say of PostgreSQL's own.
+    /// The cluster-wide PostgreSQL settings.
     #[serde(default)]
     pub settings: ServerSettings,
 }
 
 impl Conf {
-    /// Of the server of `node` while nobody may write to it and it follows nobody.
+    /// Returns the configuration of `node` with no upstream and an unsatisfiable synchronous rule.
     #[must_use]
     pub fn alone(state: &ClusterState, node: NodeId) -> Conf {
         Conf {
@@ -223,7 +226,7 @@ impl Conf {
                 .following
                 .as_ref()
                 .is_some_and(|site| site.phase == SitePhase::Following),
-            // Whoever is to be promoted is late no longer.
+            // A node that is being promoted must not delay its replay.
             apply_delay_ms: match state.holder {
                 Some(holder) if holder == node => 0,
                 _ => state.delay_ms(node),
@@ -233,64 +236,67 @@ impl Conf {
     }
 }
 
-/// One thing to do to this node's PostgreSQL.
+/// An action on this node's PostgreSQL server.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub enum NodeAction {
-    /// `initdb`.
+    /// Runs `initdb`.
     CreateDatabase,
-    /// A base backup of the holder or of one of its standbys, into an empty data directory.
+    /// Takes a base backup of the primary or one of its standbys, into an empty data directory.
     Copy { from: Upstream, epoch: Epoch },
-    /// A backup out of a repository, into an empty data directory. It lies on the line of the epoch's holder.
+    /// Restores a backup from a repository into an empty data directory. The backup is in the timeline history of the
+    /// epoch's lease holder.
     Restore { backup: String, epoch: Epoch },
-    /// `pg_rewind` against the holder.
+    /// Runs `pg_rewind` against the primary.
     Rewind { from: Upstream, epoch: Epoch },
-    /// Stops the server if it runs, and renames the data directory, so that a new copy can be made of `source`, if that answers.
-    /// Nothing is deleted.
+    /// If `source` responds, stops the server and renames the data directory, so that a new copy can be made. Nothing
+    /// is deleted.
     SetDataAside { why: String, source: Upstream },
     /// Starts the server, as a standby.
     Start { conf: Conf },
-    /// Changes the running server's configuration. `lineage`: the data is now known to be on that epoch's line.
+    /// Changes the running server's configuration. `lineage` records that the data is now known to be in that epoch's
+    /// timeline history.
     Configure { conf: Conf, lineage: Option<Epoch> },
-    /// Remembers that the data left the line of the epoch's holder, and stops the server so that it can be rewound to
-    /// `source`, if that answers.
+    /// Records that the data has diverged from the epoch's lease holder. If `source` responds, stops the server so that
+    /// it can be rewound.
     StopDiverged { epoch: Epoch, source: Upstream },
-    /// Promotes the server to the timeline reserved for the epoch, and gives it its configuration meanwhile. Carries its grant.
+    /// Promotes the server to the timeline reserved for the epoch, and applies its configuration meanwhile.
     Promote { grant: Grant, conf: Conf },
-    /// Writes the epoch's first row, waits until the synchronous set has it, and then tells the cluster.
+    /// Commits the epoch's first write, waits until the synchronous set has it, and records that in the replicated
+    /// state.
     OpenGate { epoch: Epoch },
-    /// Ends every server process and gives the receipt.
+    /// Kills every server process and issues the fence receipt.
     Fence { epoch: Epoch, why: String },
-    /// Stops a server that may not run on this node, and ends what does not stop.
+    /// Stops a server that must not run on this node, and kills any process that remains.
     Stop,
-    /// Stops a standby by an operator's order; it is started again like any that is down.
+    /// Stops a standby for a requested restart. It is then started like any server that is down.
     Restart,
-    /// Shuts the server down cleanly and gives the receipt.
+    /// Shuts the server down cleanly and issues the fence receipt.
     Shutdown { epoch: Epoch },
-    /// A checkpoint ahead of a switchover, which makes the shutdown short.
+    /// Runs a checkpoint before a switchover, which shortens the shutdown.
     Checkpoint { request: RequestId },
-    /// Writes a mark into the WAL after every walsender was told of the rule.
+    /// Writes a WAL marker after every WAL sender has been notified of the rule.
     MarkSync { rule: SyncRule, from_zero: bool },
-    /// Has a command committed.
+    /// Proposes a command to Raft.
     Propose(Command),
-    /// Stops the server, sets the data directory aside, unless that is done, and restores a backup in its place, to be
-    /// recovered to `target`. `goes_on`: what is there is only recovered further.
+    /// Stops the server, sets the data directory aside unless that is already done, and restores a backup to be
+    /// recovered to `target`. With `goes_on`, the current restored data continues recovery instead.
     RestoreInPlace {
         id: RequestId,
         round: u32,
         target: RestoreTarget,
         goes_on: bool,
     },
-    /// Puts the data back that were set aside for a restore, in place of the restored ones.
+    /// Replaces the restored data with the data directory that was set aside.
     PutBack { id: RequestId },
-    /// The restored data are the cluster's: they are started like any other from now on.
+    /// Removes the restore marker, so that the data directory is started like any other from now on.
     KeepRestored { id: RequestId },
-    /// Notes in the data directory that nothing in it counts until it was rewound.
+    /// Marks the data directory as diverged, so that its position does not count until it is rewound.
     MarkStrayed { why: String },
 }
 
 impl NodeAction {
-    /// Whether it stops a standby on the agent's own initiative.
+    /// Returns whether this action stops a standby on the agent's own initiative.
     #[must_use]
     pub fn stops_standby(&self) -> bool {
         matches!(
@@ -300,7 +306,7 @@ impl NodeAction {
     }
 }
 
-/// The right to promote this node's server: made only where the lease of the epoch was found valid.
+/// The permission to promote this node's server. It is constructed only after the epoch's lease was found valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     epoch: Epoch,
@@ -308,25 +314,26 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// The epoch under which the server becomes writable.
+    /// Returns the epoch in which the server becomes writable.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// The timeline that is reserved for it.
+    /// Returns the timeline reserved for that epoch.
     #[must_use]
     pub fn timeline(&self) -> TimelineId {
         self.timeline
     }
 }
 
-/// How long to wait before a long job that failed is tried again.
+/// The delay before a failed long job is retried.
 const RETRY_JOB: Duration = Duration::from_secs(2);
-/// The longest pause between two copies: each has its source make a checkpoint and begin a new segment.
+/// The maximum delay between two copies. The delay grows because each copy forces a checkpoint and a WAL switch on its
+/// source.
 const RETRY_COPY_MAX: Duration = Duration::from_secs(30);
 
-/// Decides. See the module's text for the order.
+/// Returns the next actions for this node's server.
 #[must_use]
 pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     if let Some(decision) = removed::decide(view) {
@@ -334,7 +341,8 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     }
     let stray = strays(view);
     let mut decision = match (&view.pg.server, stray) {
-        // What is not known here may have granted it. Once it is started as a standby nothing tells of it any more.
+        // A grant that this agent has not seen yet may explain the write. Do not start the server meanwhile, because a
+        // start as a standby would erase the evidence.
         (Server::Down, Some(why)) if !knows_its_grants(view) => {
             let reason = Reason::shut(
                 "newest-epoch-known",
@@ -357,7 +365,7 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         (Server::Down, Some(why)) => {
             Decision::act("written-without-a-grant", NodeAction::MarkStrayed { why })
         }
-        // It is ended first.
+        // Stop the server first, then mark the data directory.
         (_, Some(why)) if knows_its_grants(view) => {
             decide_for_a_well_server(view).then(NodeAction::MarkStrayed { why })
         }
@@ -370,18 +378,20 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     decision
 }
 
-/// Whether every epoch that this node may have been granted is known here. Nobody is granted an epoch that he has not pledged
-/// to; and an agent that has just started may have an old state, unless it has applied an entry of this start.
+/// Returns whether the state includes every epoch that this node may have been granted. A node is granted only epochs
+/// that it has pledged to. If its pledge is ahead, a newly started agent may have an outdated state until it has
+/// applied its own start entry.
 fn knows_its_grants(view: &NodeView<'_>) -> bool {
     let shown = view.state.present.get(&view.me) == Some(&view.memory.start);
     view.pledge <= view.state.epoch || shown
 }
 
-/// Whether somebody made the server writable who was not granted to, and it is not marked yet.
+/// Describes the evidence that the server was writable without a grant, unless the data directory is already marked as
+/// diverged.
 fn strays(view: &NodeView<'_>) -> Option<String> {
     let state = &view.state;
     let pg = &view.pg;
-    // An agent that has just started may not have come to the cluster's first epoch yet. Its pledge says that there was one.
+    // A newly started agent may not have applied the first grant yet, but its pledge shows that there was one.
     let begun = state.holder.is_some() || view.pledge > state.epoch;
     let others = state.system_id.is_some() && state.system_id != pg.system_id();
     if pg.strayed.is_some() || view.memory.restored.is_some() || !begun || others {
@@ -474,7 +484,7 @@ impl NodeView<'_> {
         Conf::alone(&self.state, self.me)
     }
 
-    /// The include file of a standby of `holder`.
+    /// Returns the configuration for a standby of `holder`.
     fn following(&self, holder: NodeId) -> Option<Conf> {
         Some(Conf {
             upstream: Some(self.upstream(self.source(holder))?),
@@ -483,7 +493,8 @@ impl NodeView<'_> {
         })
     }
 
-    /// Whom this node streams from: the standby that an operator has named, as long as that one streams itself.
+    /// Returns the node to stream from: the standby named by `replicatefrom` while that standby is streaming, and
+    /// otherwise `holder`.
     fn source(&self, holder: NodeId) -> NodeId {
         let named = self
             .state
@@ -495,7 +506,7 @@ impl NodeView<'_> {
             .map_or(holder, |report| report.node)
     }
 
-    /// Whether strict mode blocks commits unless cascading standbys, such as this one, connect to the primary.
+    /// Returns whether strict mode blocks commits unless cascading standbys, such as this one, connect to the primary.
     fn must_confirm_commits(&self) -> bool {
         let state = &self.state;
         let is_strict = state.settings.sync_mode == SyncMode::Strict && state.may_be_waited_for(self.me);
@@ -514,7 +525,8 @@ impl NodeView<'_> {
             })
     }
 
-    /// How to reach `holder`'s server, under the name that this node has in the newest epoch.
+    /// Returns the connection parameters for `holder`'s server, with this node's `application_name` in the current
+    /// epoch.
     fn upstream(&self, holder: NodeId) -> Option<Upstream> {
         let (host, port) = self.state.replication_address(holder)?;
         let mut reports = self.peers.iter().chain(&self.holder);
@@ -522,7 +534,7 @@ impl NodeView<'_> {
             let pg = report.pg.as_ref().filter(|_| report.node == holder)?;
             pg.certified
         });
-        // Who is silent has not changed.
+        // Without a report from the upstream, keep the current setting.
         let was = || {
             let now = self.conf.as_ref().and_then(|conf| conf.upstream.as_ref());
             now.is_some_and(|now| now.certified && (now.host.as_str(), now.port) == (host, port))
@@ -538,13 +550,13 @@ impl NodeView<'_> {
         })
     }
 
-    /// For how long this standby has not been streaming although it should.
+    /// Returns how long this standby has not been streaming although it has an upstream.
     fn without_stream_for(&self) -> Duration {
         let since = self.memory.not_streaming_since;
         since.map_or(Duration::ZERO, |since| self.now.since(since))
     }
 
-    /// The same for copies, whose pauses grow.
+    /// Like `may_retry`, with an exponential backoff for copies.
     fn may_copy(&self) -> Result<(), MonoTime> {
         let doubled = self.memory.jobs_failed.saturating_sub(1).min(8);
         let pause = RETRY_JOB.saturating_mul(1 << doubled).min(RETRY_COPY_MAX);
@@ -554,7 +566,8 @@ impl NodeView<'_> {
         }
     }
 
-    /// Whether a failed job, or a server that dies again and again, may be tried again; if not, when.
+    /// Checks whether a failed job or a crash-looping server may be retried now. The error is the earliest time for the
+    /// retry.
     fn may_retry(&self) -> Result<(), MonoTime> {
         match self.memory.job_failed_at {
             Some(at) if self.now < at.plus(RETRY_JOB) => Err(at.plus(RETRY_JOB)),
@@ -566,8 +579,8 @@ impl NodeView<'_> {
     }
 }
 
-/// The physical slots that the server of `me` should have: one for each other data node, so that none of them loses
-/// its WAL whoever is the primary. On a standby they are moved along with what their owner has.
+/// Returns the physical slots that the server of `me` should have: one for each other data node, so that every node's
+/// WAL is retained whichever becomes primary. On a standby, each slot is advanced to its owner's position.
 #[must_use]
 pub fn wanted_slots(
     me: NodeId,

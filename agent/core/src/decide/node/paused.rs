@@ -13,7 +13,7 @@ pub(super) fn restrict(view: &NodeView<'_>, decision: Decision<NodeAction>) -> D
     };
     let stops = decision.actions.iter().any(NodeAction::stops_standby);
     let resumes = view.memory.stopped_by_agent || restarts::is_at_work(view);
-    // A manual failover also works during a pause, and needs the old primary to give up its lease.
+    // A manual failover also works during a pause, and needs the old primary to release its lease.
     let fences = matches!(decision.actions.as_slice(), [NodeAction::Fence { .. }]);
     let yields = fences && view.state.failover_order.is_some();
     let (found, next) = match view.pg.server {

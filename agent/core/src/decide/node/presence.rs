@@ -39,7 +39,7 @@ impl NodeMemory {
         let limit = (timing.lease() / 2).max(MIN_SILENCE);
         let presence = &mut self.presence;
         let mut previous = std::mem::take(&mut presence.confirmed);
-        // Silence says nothing about a standby while this server is unresponsive or cut off from the majority.
+        // Silence proves nothing about a standby while this server is unresponsive or cut off from the majority.
         let was_away = presence
             .observed_at
             .replace(now)

@@ -1,4 +1,5 @@
-//! The holder's own server: promoted under a valid lease, kept, and ended without one.
+//! Decisions on the lease holder's node. Its server is promoted and kept writable only under a valid lease, and is
+//! fenced otherwise.
 
 use super::{Conf, Decision, Grant, NodeAction, NodeView, ailing, sync};
 use crate::cluster::SwitchoverPhase;
@@ -37,7 +38,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
                 why: "PostgreSQL exited unexpectedly".to_owned(),
             },
         ),
-        // It cannot serve, and while it kept its lease nobody else could.
+        // The server cannot run, and no other node could take over while this one keeps the lease.
         Server::Down if !fenced && (is_damaged(view) || view.memory.job_failed_at.is_some()) => {
             Decision::act(
                 "holder-cannot-start",
@@ -47,7 +48,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
                 },
             )
         }
-        // Each start succeeds and none lasts: the lease must not be kept for it.
+        // Each start succeeds but none lasts, so the lease must be released.
         Server::Down if !fenced && view.pg.vitals.crash_loops() => Decision::act(
             "holder-crash-loops",
             NodeAction::Fence {
@@ -67,7 +68,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
             ),
         ),
         Server::Down => match view.may_retry() {
-            // Without an upstream it replays all that it has and tells how far that is.
+            // Without an upstream, the server replays all its WAL and can then report its end.
             Ok(()) => Decision::act("start-to-be-promoted", NodeAction::Start { conf: view.alone() }),
             Err(at) => Decision::rest("start-failed").again(at, "try to start the server again"),
         },
@@ -95,7 +96,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     }
 }
 
-/// Whether a switchover has reached the shutdown of this node's server.
+/// Returns whether a switchover has reached the shutdown of this node's server.
 fn must_stop(view: &NodeView<'_>) -> bool {
     view.state.switchover.as_ref().is_some_and(|running| {
         running.from == view.me
@@ -109,12 +110,14 @@ fn stop_for_switchover(view: &NodeView<'_>) -> Decision<NodeAction> {
     Decision::act("stop-for-switchover", NodeAction::Shutdown { epoch })
 }
 
-/// Whether the data are not the cluster's: a rewind was interrupted, or somebody wrote to them without a grant.
+/// Returns whether the data directory is unusable as a primary: a rewind was interrupted, or it was written to without
+/// a grant.
 fn is_damaged(view: &NodeView<'_>) -> bool {
     view.memory.broken || view.pg.strayed.is_some()
 }
 
-/// Others may have gone by the proof already: this start of the machine must not take the epoch up again.
+/// Fences the server if this machine was powered off in the current epoch. Other nodes may already have relied on that
+/// proof, so the restarted machine must not resume the epoch.
 pub(super) fn turned_off(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let epoch = view.state.epoch;
     view.state.holder_off()?;
@@ -127,13 +130,13 @@ pub(super) fn turned_off(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     ))
 }
 
-/// An operator's order that another node be the primary.
+/// Fences the server if an operator has requested a failover to another node.
 pub(super) fn yields(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let epoch = view.state.epoch;
     let order = view.state.failover_order.as_ref();
     let order = order
         .filter(|order| order.epoch == epoch && order.to != view.me)
-        // To yield to a node that has just died would leave nobody.
+        // Yielding to a node that has just died would leave the cluster without a primary.
         .filter(|order| stands(view, order.to))?;
     let to = view.state.name_of(order.to);
     Some(Decision::act(
@@ -145,7 +148,7 @@ pub(super) fn yields(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     ))
 }
 
-/// Whether this node's server may have written under the newest epoch.
+/// Returns whether this node's server may have written in the current epoch.
 fn was_writable(view: &NodeView<'_>) -> bool {
     view.state.promotion.is_some()
         || view.memory.gate == Some(view.state.epoch)
@@ -166,7 +169,7 @@ fn wait_for_new_epoch(view: &NodeView<'_>) -> Decision<NodeAction> {
     )
 }
 
-/// Whether it is for want of a guard that this node has no lease.
+/// Returns a failed check if this node has no lease because it has no guard.
 fn unguarded(view: &NodeView<'_>) -> Option<Reason> {
     let why = view.lease.unguarded.as_ref()?;
     Some(Reason::shut(
@@ -179,8 +182,8 @@ fn unguarded(view: &NodeView<'_>) -> Option<Reason> {
 fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     if standby.position.timeline >= view.state.timeline {
-        // It was promoted under this epoch before and fell back to a standby: what it wrote then may be on other
-        // nodes, so it needs an epoch, and a timeline, of its own.
+        // The server was already promoted in this epoch and has restarted as a standby. Its writes may be on other
+        // nodes, so it needs a new epoch and timeline.
         return Decision::act(
             "promoted-once-already",
             NodeAction::Fence {
@@ -190,7 +193,7 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
         );
     }
     if view.pg.strayed.is_some() || !view.state.was_granted_with(view.pg.data) {
-        // The epoch may have been written under already, with the data that are gone.
+        // The data directory that is gone may already have accepted writes in this epoch.
         return Decision::act(
             "not-the-data-that-were-granted",
             NodeAction::Fence {
@@ -225,8 +228,8 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
     if let Some(decision) = without_watchdog(view) {
         return decision;
     }
-    // Until it has been told to leave recovery its commits would wait for a standby that nobody has. So if somebody else promotes it, whatever
-    // became of its agent, nothing is acknowledged there.
+    // Until the agent requests the promotion, the server keeps an unsatisfiable synchronous rule. If it is promoted
+    // manually, it acknowledges nothing, whatever the state of its agent.
     let (alone, conf) = (view.alone(), writable_conf(view));
     if !view
         .conf
@@ -251,7 +254,7 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
     )
 }
 
-/// What a node does that is to be promoted and may not be without an armed watchdog.
+/// Blocks the promotion if this node requires a watchdog that is not armed.
 fn without_watchdog(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let watchdog = view.watchdog.as_ref().filter(|watchdog| watchdog.required)?;
     let epoch = view.state.epoch;
@@ -265,7 +268,7 @@ fn without_watchdog(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
                 "No action is needed.",
             ),
         )),
-        // Another node may have one that works.
+        // Release the lease, because another node may have a working watchdog.
         WatchdogState::Absent => Some(Decision::act(
             "watchdog-cannot-be-armed",
             NodeAction::Fence {
@@ -279,7 +282,7 @@ fn without_watchdog(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     }
 }
 
-/// The include file of the writable server: the newest synchronous rule of the replicated state.
+/// Returns the configuration of the writable server, with the latest synchronous rule of the replicated state.
 fn writable_conf(view: &NodeView<'_>) -> Conf {
     let names = view
         .state
@@ -316,7 +319,7 @@ fn keep(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
         return end;
     }
     let conf = writable_conf(view);
-    // Before version 17 ALTER SYSTEM can put another set into force, past the agent.
+    // Before PostgreSQL 17, `ALTER SYSTEM` can override the agent's synchronous set.
     let in_force = primary.synchronous_standby_names == conf.synchronous_standby_names;
     if view.conf.as_ref() != Some(&conf) || !in_force {
         return Decision::act("configure-primary", NodeAction::Configure { conf, lineage: None });
@@ -324,7 +327,8 @@ fn keep(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
     let walk = sync::decide(view, primary);
     if view.memory.gate != Some(epoch) {
         let mut decision = Decision::act("open-the-gate", NodeAction::OpenGate { epoch });
-        // The first row may wait for a standby that is gone: the walk to another set must go on meanwhile.
+        // The first write may wait for a standby that is gone, so changes of the synchronous set must continue
+        // meanwhile.
         decision.actions.extend(walk.actions);
         decision.wake_at = walk.wake_at;
         return decision;
@@ -355,8 +359,8 @@ fn keep(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
     }
 }
 
-/// A writable server whose lease this agent does not hold yet: it was left behind by the agent's former life, and may
-/// be kept only if a majority still supports its epoch.
+/// Decides about a writable server whose lease this agent does not hold yet, because an earlier incarnation left it
+/// running. It may keep running only if a majority still supports its epoch.
 fn adopt(view: &NodeView<'_>) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     let timing = view.state.settings.timing;
@@ -395,7 +399,7 @@ fn adopt(view: &NodeView<'_>) -> Decision<NodeAction> {
     }
 }
 
-/// Whether a node was heard of lately, with a standby that runs.
+/// Returns whether a node has recently reported a running standby.
 fn stands(view: &NodeView<'_>, node: NodeId) -> bool {
     let report = view.peers.iter().find(|report| report.node == node);
     report

@@ -1,4 +1,4 @@
-//! Notices a server that stays in startup without progress, because it lacks the WAL to become consistent.
+//! Detects a server that stays in startup without progress, because it lacks the WAL to become consistent.
 
 use crate::pg::{ControlFile, ControlState};
 use crate::time::MonoTime;
@@ -17,7 +17,7 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Call it with each observation.
+    /// Updates the state. Call it with each observation.
     pub fn track(&mut self, pg: &PgObservation, now: MonoTime) {
         // Only in archive recovery is no page ahead of the minimum recovery point.
         let control = pg.control.filter(|it| {

@@ -1,4 +1,4 @@
-//! When WAL replay on a standby takes precedence over the queries that run there.
+//! Decides when WAL replay on a standby takes precedence over the queries that run there.
 
 use crate::cluster::{ClusterState, SwitchoverPhase};
 use crate::ids::{Epoch, NodeId};
@@ -13,7 +13,8 @@ pub enum ReplayUrgency {
     WritesWait,
 }
 
-/// `None` while `max_standby_streaming_delay` applies as configured. `holder` is the lease holder's current report.
+/// Returns `None` while `max_standby_streaming_delay` applies as configured. `holder` is the lease holder's current
+/// report.
 #[must_use]
 pub fn replay_urgency(
     state: &ClusterState,
@@ -52,7 +53,7 @@ pub fn replay_urgency(
         .switchover
         .as_ref()
         .filter(|running| running.to == me || (needed && running.to != running.from))?;
-    // The first checkpoint can take minutes, and reports may continue during it.
+    // The first checkpoint can take minutes, so let queries run until it has finished.
     let checkpointed = holder
         .and_then(|report| report.preparation.as_ref())
         .is_some_and(|preparation| !preparation.checkpointing);

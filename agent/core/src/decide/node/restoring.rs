@@ -1,5 +1,5 @@
-//! While the whole cluster is restored in place: every server but the restored one is down, and that one is never
-//! promoted here. After the grant the holder's own rules promote it like any standby.
+//! Node decisions during an in-place restore. Every server except the restored one is down, and this module never
+//! promotes that one. After the grant, the lease holder's ordinary rules promote it like any standby.
 
 use super::{Decision, NodeAction, NodeView, RestoredData};
 use crate::cluster::{ClusterState, Command, InPlaceRestore, RestoreAct, RestorePhase, RestoreReached};
@@ -11,8 +11,9 @@ use crate::view::{Server, StandbyView};
 const ID: &str = "no-restore-in-the-way";
 
 impl RestoredData {
-    /// Whether a pledge may include the position of these data: only after the operator has committed their restore. That
-    /// lasts past the grant, because the node needs another epoch if it fails before its promotion.
+    /// Returns whether a pledge may include the position of the restored data, which it may only after the operator has
+    /// committed the restore. That lasts past the grant, because the node needs another epoch if it fails before its
+    /// promotion.
     #[must_use]
     pub fn may_report_position(&self, state: &ClusterState) -> bool {
         let committing = state.restores.running.as_ref().is_some_and(|running| {
@@ -22,7 +23,7 @@ impl RestoredData {
     }
 }
 
-/// What a restore asks of this node; `None` where the ordinary rules hold.
+/// Returns this node's decision during a restore; `None` if the ordinary rules apply.
 pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let running = view.state.restores.running.as_ref();
     if let Some(restored) = &view.memory.restored
@@ -31,7 +32,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         return match view.state.restores.ended(&restored.id) {
             Some(true) => take_over(view, restored),
             Some(false) => Some(put_back(view, restored)),
-            // An agent that has just started may not know of it yet.
+            // A newly started agent may not have applied the restore's log entries yet.
             None => Some(wait(
                 view,
                 "the data directory was restored, but this agent's cluster state does not include the \
@@ -41,7 +42,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     }
     let running = running?;
     let holds = view.state.holder == Some(view.me);
-    // Once the old data are out of the way no server of that epoch can run here.
+    // Once the old data directory is set aside, no server of the old epoch can run here.
     let has_old_data = view.memory.restored.is_none();
     if running.phase == RestorePhase::Stopping {
         if !has_old_data {
@@ -72,7 +73,8 @@ fn wait(view: &NodeView<'_>, found: &str) -> Decision<NodeAction> {
     Decision::wait("restore-under-way", Reason::shut(ID, found, next))
 }
 
-/// The primary shuts down, and says so: its receipt is what lets the others go on at once.
+/// Stops the primary and issues the fence receipt, which lets the other nodes proceed immediately. `stopped` supplies
+/// the decision after that.
 pub(super) fn end_the_epoch(
     view: &NodeView<'_>,
     why: &str,
@@ -102,7 +104,7 @@ fn stay_down(view: &NodeView<'_>) -> Decision<NodeAction> {
     }
 }
 
-/// Whether there is a server that would have to be stopped.
+/// Returns whether a server is running and would have to be stopped.
 pub(super) fn is_up(server: &Server) -> bool {
     match server {
         Server::Down | Server::NoData | Server::Unusable { .. } | Server::Busy { .. } => false,
@@ -121,7 +123,7 @@ fn restore(view: &NodeView<'_>, running: &InPlaceRestore) -> Decision<NodeAction
         (Server::Starting | Server::Standby(_) | Server::Unresponsive { .. }, None) => {
             Decision::act("stop-to-restore", NodeAction::Stop)
         }
-        // Somebody has promoted it by hand: what it wrote counts for nothing.
+        // The server was promoted manually, so discard its writes and restore again.
         (Server::Primary(_), _) => begin(running, false),
         (Server::Down | Server::NoData, _) => match view.may_retry() {
             Err(at) => Decision::rest("restore-failed").again(at, "try to restore again"),
@@ -149,7 +151,7 @@ fn begin(running: &InPlaceRestore, goes_on: bool) -> Decision<NodeAction> {
     )
 }
 
-/// At its target it is told of once; from then on people decide.
+/// Reports once that the server has reached its target. The operator decides the next step.
 fn tell(
     view: &NodeView<'_>,
     running: &InPlaceRestore,
@@ -188,7 +190,7 @@ fn tell(
     )
 }
 
-/// The restore was given up: the old data come back before anything else is done.
+/// Handles an aborted restore: the old data directory is moved back before anything else.
 fn put_back(view: &NodeView<'_>, restored: &RestoredData) -> Decision<NodeAction> {
     match &view.pg.server {
         Server::Busy { .. } | Server::Unusable { .. } => Decision::rest("server-not-free"),
@@ -209,15 +211,15 @@ fn put_back(view: &NodeView<'_>, restored: &RestoredData) -> Decision<NodeAction
     }
 }
 
-/// The restore was committed. Until the promotion the server is started with its target; afterwards, and if another node
-/// is the holder by now, like any other.
+/// Handles a committed restore. Until its promotion, the server is started with its recovery target. After that, or if
+/// another node has become the lease holder, it is started like any other.
 fn take_over(view: &NodeView<'_>, restored: &RestoredData) -> Option<Decision<NodeAction>> {
     let keep = || {
         let id = restored.id.clone();
         Some(Decision::act("keep-restored", NodeAction::KeepRestored { id }))
     };
     let line = view.state.restores.line.map(|line| line.timeline);
-    // It was started at its target since it was restored, so only a promotion has taken it out of recovery.
+    // The server was always started with its recovery target, so only a promotion can have ended recovery.
     let promoted = view.pg.control.is_some_and(|control| {
         control.state == ControlState::InProduction || line.is_some_and(|line| control.timeline >= line)
     });
@@ -226,7 +228,7 @@ fn take_over(view: &NodeView<'_>, restored: &RestoredData) -> Option<Decision<No
         Server::Primary(_) if holds => keep(),
         Server::Down if promoted => keep(),
         Server::Down | Server::NoData if !holds => keep(),
-        // It was started with a target, which it must not keep as a standby.
+        // The server was started with a recovery target, which it must not keep as a standby.
         Server::Starting | Server::Standby(_) | Server::Unresponsive { .. } if !holds => {
             Some(Decision::act("restart-without-target", NodeAction::Stop))
         }

@@ -1,4 +1,5 @@
-//! While the cluster follows another one at another site: one node streams from there, the others from it, and nobody is promoted.
+//! Node decisions in a standby cluster. The standby leader streams from the source cluster, the other nodes stream from
+//! it, and no node is promoted.
 
 use super::stalled::{self, Mend};
 use super::{Conf, Decision, NodeAction, NodeView, restoring};
@@ -11,14 +12,15 @@ use crate::view::{Server, StandbyView, Upstream};
 use std::time::Duration;
 
 const ID: &str = "no-other-site-is-followed";
-/// How long one server of the other site may keep this one waiting, before the next one is tried.
+/// How long to wait for one server of the source cluster before trying the next.
 const EACH: Duration = Duration::from_secs(5);
-/// For so long the other site may change its mind about its primary, before a server that has left its line is rewound.
+/// How long a server must stay diverged before it is rewound. The source cluster may change its primary again
+/// meanwhile.
 const SETTLED: Duration = Duration::from_secs(10);
-/// What has lasted so long costs the server its data directory, if nothing else helps.
+/// How long a streaming problem must last before the server is restarted or reinitialized.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What that asks of this node; `None` where the ordinary rules hold.
+/// Returns this node's decision in a standby cluster; `None` if the ordinary rules apply.
 pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let following = view.state.following.as_ref()?;
     if following.phase == SitePhase::Stopping {
@@ -76,7 +78,7 @@ fn run(view: &NodeView<'_>, lead: NodeId, outside: &Upstream, conf: Conf) -> Dec
             NodeAction::Configure { conf, lineage: None },
         ),
         Server::Standby(standby) => stream(view, lead, outside, standby),
-        // Somebody has promoted it by hand. What was written is found when it is compared with the other site.
+        // The server was promoted manually. Its writes are detected later, by comparison with the source cluster.
         Server::Primary(_) => Decision::act("writable-without-the-epoch", NodeAction::Stop),
         Server::Starting => recover(view, &conf),
         Server::Unresponsive { why } => Decision::wait(
@@ -111,7 +113,8 @@ fn recover(view: &NodeView<'_>, wanted: &Conf) -> Decision<NodeAction> {
     }
 }
 
-/// The server of the other site that is asked: the one that streams; one after the other while none does.
+/// Chooses the server of the source cluster to connect to: the current one while it streams, and otherwise each in
+/// turn.
 fn outside(view: &NodeView<'_>, site: &OtherSite) -> Upstream {
     let now = view.conf.as_ref().and_then(|conf| conf.upstream.as_ref());
     let now = now.and_then(|now| {

@@ -1,11 +1,11 @@
-//! A standby that lacks logical slots of its primary's starts again to take copies of them up.
+//! Restarts a standby that lacks logical slots of the primary, so that it loads copies of them.
 
 use super::{NodeAction, NodeView};
 use crate::decide::Decision;
 use crate::reason::Reason;
 use crate::view::{NodeReport, Server};
 
-/// What nobody can do anything about yet: the standby lacks WAL that a copy needs.
+/// Reports missing slots that cannot be copied yet, because the standby lacks WAL that the copies need.
 pub(super) fn not_ready(view: &NodeView<'_>) -> Option<Reason> {
     let missing = &view.pg.missing_slots;
     let waits = !missing.is_none() && !missing.at_start;
@@ -23,7 +23,8 @@ pub(super) fn not_ready(view: &NodeView<'_>) -> Option<Reason> {
     })
 }
 
-/// One standby after the other, and only while no commit waits for this one, unless there is no other.
+/// Restarts the standby if copies are ready. Standbys restart one at a time, and only while commits do not depend on
+/// them, unless no other standby could replace them.
 pub(super) fn take_up(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let missing = &view.pg.missing_slots;
     if missing.is_none() || !missing.at_start || view.state.switchover.is_some() {
@@ -50,7 +51,8 @@ pub(super) fn take_up(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
 }
 
 impl NodeView<'_> {
-    /// Whether commits go on while this standby is away. Where none can be away without that, it is for a moment all the same.
+    /// Returns whether commits continue while this standby is down. Also returns `true` if the rule needs every member,
+    /// because a brief wait is then unavoidable.
     fn can_be_spared(&self) -> bool {
         let Some(rule) = self
             .state

@@ -1,22 +1,22 @@
-//! Why a standby does not stream, and what mends that.
+//! Maps the diagnosis of a standby that does not stream to a remedy.
 //!
-//! A copy is for the one cause that nothing else mends: the WAL that the server needs is nowhere any more. A line that the
-//! holder has left is rewound. A server that was outlived by its programs or its settings starts again. All else is
-//! waited for, and said, with what an operator can do: the data are good.
+//! A standby is reinitialized only if the WAL that it needs no longer exists anywhere. A diverged one is rewound, and
+//! one with outdated binaries or settings is restarted. For every other cause the data is intact, so the agent waits
+//! and reports the cause with a hint.
 
 use super::NodeView;
 use crate::ids::NodeId;
 use crate::not_streaming::{Answer, NotStreaming, Slot};
 use crate::reason::Reason;
 
-/// What helps, cheapest first.
+/// The remedy for a standby that does not stream, least disruptive first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Mend {
-    /// The cause has to go away: by itself, or by an operator's hand.
+    /// The cause must go away, automatically or through an operator.
     Wait(Reason),
-    /// The server has to start again.
+    /// The server must be restarted.
     Restart(Reason),
-    /// Nobody has the WAL that it needs.
+    /// No source has the required WAL.
     Copy(Reason),
 }
 
@@ -28,14 +28,14 @@ impl Mend {
     }
 }
 
-/// The table: each cause with its mend. `None` while nothing is known that would explain it.
+/// Returns the remedy for the diagnosed cause; `None` while no cause is known.
 pub(super) fn mend(view: &NodeView<'_>, holder: NodeId) -> Option<Mend> {
     let theirs = view.holder.as_ref().and_then(|report| report.pg.as_ref());
     let theirs = theirs.map(|pg| pg.version_num);
     mend_towards(view, &view.state.name_of(holder), theirs)
 }
 
-/// The same of a server called `name`, of version `theirs`.
+/// Like `mend`, for an upstream called `name` with the version `theirs`.
 pub(super) fn mend_towards(view: &NodeView<'_>, name: &str, theirs: Option<u32>) -> Option<Mend> {
     let found = view.pg.not_streaming.as_ref()?;
     if let Some(mend) = limits(found) {
@@ -53,7 +53,7 @@ pub(super) fn mend_towards(view: &NodeView<'_>, name: &str, theirs: Option<u32>)
     }
 }
 
-/// Replay stands still on a server that has less than its primary, whether it streams or not.
+/// Detects settings that are lower than the primary's. They pause replay whether or not the standby streams.
 pub(super) fn limits(found: &NotStreaming) -> Option<Mend> {
     let reason = || {
         Reason::shut(
@@ -68,7 +68,7 @@ pub(super) fn limits(found: &NotStreaming) -> Option<Mend> {
     (!found.too_low.is_empty()).then(|| Mend::Restart(reason()))
 }
 
-/// A server asks for more WAL only when it has replayed what it has.
+/// Detects blocked replay. A standby requests more WAL only after it has replayed its local WAL.
 fn replay_is_held(found: &NotStreaming) -> Option<Reason> {
     let event = found.replay_waits.as_deref()?;
     let (why, next) = match event {
@@ -98,7 +98,7 @@ fn replay_is_held(found: &NotStreaming) -> Option<Reason> {
 fn other_version(view: &NodeView<'_>, name: &str, theirs: Option<u32>) -> Option<Mend> {
     let theirs = theirs? / 10_000;
     let ours = view.pg.version_num / 10_000;
-    // 0: not known.
+    // A version of 0 is unknown.
     (theirs != ours && theirs > 0 && ours > 0).then(|| {
         Mend::Wait(Reason::shut(
             "versions-match",
@@ -152,7 +152,7 @@ fn refusal(answer: &Answer, name: &str) -> Option<Mend> {
             format!("could not start streaming from upstream \"{name}\": {why} (SQLSTATE {sqlstate})"),
             "Check the logs of both servers.",
         )),
-        // What its line says is looked at before.
+        // The caller has already handled divergence.
         Answer::Left { .. } | Answer::Streams | Answer::Other => return None,
     };
     Some(mend)
@@ -182,7 +182,7 @@ fn refused(sqlstate: &str, why: &str, name: &str) -> Reason {
     }
 }
 
-/// The upstream would stream: what is wrong is here, or in the slot.
+/// Finds the cause if the upstream is able to stream: it is then in this standby or in its slot.
 fn own_side(view: &NodeView<'_>, found: &NotStreaming, name: &str) -> Mend {
     if let Some(outdated) = found.outdated {
         let version = |number: u32| format!("{}.{}", number / 10_000, number % 10_000);

@@ -1,9 +1,11 @@
-//! A node that does not hold the epoch: it follows the holder, or is brought back to where it can.
+//! Decisions on a node that is not the lease holder. It follows the lease holder, or is repaired until it can.
 //!
-//! The ladder, cheapest first: follow on; start and follow; `pg_rewind`; a new copy with the old data directory set
-//! aside (`copying` says from where). Whether a server left the holder's line is judged by timeline history and LSN, with the server
-//! running and its upstream cut: only then is the end of its WAL known. Why one on the right line does not stream is found out before
-//! anything is done about it (`stalled`).
+//! The options, cheapest first, are: keep following; start and follow; `pg_rewind`; reinitialize, with the old data
+//! directory set aside (`copying` chooses the source).
+//!
+//! Divergence is determined from the timeline history and the LSN while the server runs without an upstream, because
+//! only then is its end of WAL known. If a standby has not diverged but does not stream, the cause is diagnosed before
+//! any action (`stalled`).
 
 use super::stalled::{self, Mend};
 use super::{Conf, Decision, NodeAction, NodeView, ailing, copying, recovery, restarts, slots};
@@ -14,9 +16,9 @@ use crate::sabotage::Rule;
 use crate::view::{Server, StandbyView};
 use std::time::Duration;
 
-/// How long a standby may fail to get nearer to a healthy holder before its server is stopped for the sake of a rewind or a copy.
+/// How long a streaming problem must last before the server is stopped for a restart, a rewind or a copy.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// A replay that has been at one segment for so long is looked into.
+/// Replay that stays in one segment for this long is diagnosed.
 const REPLAYS: Duration = Duration::from_secs(10);
 
 pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
@@ -51,7 +53,7 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
             }
             _ => come_up(view, holder, pledged),
         },
-        // It was left hung by an agent that could not end it any more.
+        // An earlier agent left a hung primary that it could not kill.
         Server::Unresponsive { .. } if was_writable(view) && ailing::hangs(view) => Decision::act(
             "hung-without-the-epoch",
             NodeAction::Fence {
@@ -74,7 +76,7 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
     }
 }
 
-/// Whether the control file says that the server was out of recovery when it was last heard of.
+/// Returns whether the control file shows that the server was last out of recovery.
 pub(super) fn was_writable(view: &NodeView<'_>) -> bool {
     view.pg
         .control
@@ -152,7 +154,7 @@ fn bring_back(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<No
         let why = "the server was made writable outside pgctl, on a timeline ID that the cluster also uses";
         return copy_anew(view, holder, why);
     }
-    // A node that has pledged stands by the position that it told: its data stays as it is.
+    // A pledged node must keep its data unchanged, so that its reported position stays valid.
     if (view.memory.diverged == Some(epoch) || view.pg.strayed.is_some()) && !pledged {
         return rewind(view, holder);
     }
@@ -167,7 +169,7 @@ fn bring_back(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<No
     }
 }
 
-/// Whether `pg_rewind` would find where strayed data left the cluster's.
+/// Returns whether `pg_rewind` would find the point at which diverged data left the cluster's history.
 fn can_be_rewound(view: &NodeView<'_>) -> bool {
     view.pg.control.is_some_and(|control| {
         let timeline = control.newest_timeline();
@@ -175,17 +177,20 @@ fn can_be_rewound(view: &NodeView<'_>) -> bool {
     })
 }
 
-/// How rewound data get the WAL that makes them consistent.
+/// The source of the WAL that rewound data needs to become consistent.
 enum Completion {
     From(Box<Conf>),
-    /// The holder's line was left before it.
+    /// The lease holder's history forks before the required position.
     Never,
     NotKnown,
 }
 
-/// `pg_rewind` copies files while its source goes on, and leaves it to the source's next WAL to make them fit together. If the
-/// source is lost before that was streamed, its successor has that WAL, up to where it took over. Until then the
-/// server admits nobody, and its data must not be rewound again: what was copied is in no WAL of its own.
+/// Determines where rewound data can get the WAL that makes it consistent.
+///
+/// `pg_rewind` copies files while its source keeps running, and relies on the source's later WAL to make them
+/// consistent. If the source fails before that WAL was streamed, its successor has it, up to the point of its
+/// promotion. Until then the server accepts no connections, and must not be rewound again, because its own WAL does not
+/// cover the copied pages.
 fn complete(view: &NodeView<'_>, holder: NodeId) -> Completion {
     let needs = view.pg.control.map(|control| Position {
         timeline: control.newest_timeline(),
@@ -201,7 +206,7 @@ fn complete(view: &NodeView<'_>, holder: NodeId) -> Completion {
 }
 
 /// Local WAL can extend past the primary's fork, and the server would report that position as flushed. So it connects
-/// under a name that no synchronous rule lists, until `follow` has compared the end of its WAL.
+/// under a name that no synchronous rule lists, until `follow` has compared its end of WAL.
 fn until_compared(view: &NodeView<'_>, mut conf: Conf) -> Conf {
     if let Some(upstream) = conf
         .upstream
@@ -213,7 +218,8 @@ fn until_compared(view: &NodeView<'_>, mut conf: Conf) -> Conf {
     conf
 }
 
-/// The configuration for a server whose recovery has stalled, whatever the cause. A delayed standby waits on purpose.
+/// Returns the configuration for a server whose recovery has stalled, whatever the cause. A delayed standby is
+/// excluded, because it waits on purpose.
 fn source_of_missing_wal(view: &NodeView<'_>, holder: NodeId) -> Option<Conf> {
     let lacks_wal = view.memory.recovery.has_stalled() && view.state.delay_ms(view.me) == 0;
     match lacks_wal.then(|| complete(view, holder))? {
@@ -222,13 +228,13 @@ fn source_of_missing_wal(view: &NodeView<'_>, holder: NodeId) -> Option<Conf> {
     }
 }
 
-/// Other settings are no reason to interrupt a recovery.
+/// Compares only the upstream's address, because other settings are no reason to interrupt a recovery.
 fn has_upstream_of(view: &NodeView<'_>, conf: &Conf) -> bool {
     let address = |conf: &Conf| conf.upstream.as_ref().map(|it| (it.host.clone(), it.port));
     view.conf.as_ref().and_then(address) == address(conf)
 }
 
-/// Nobody can tell a server that admits nobody to follow another primary: it is started anew.
+/// Stops a recovering server whose upstream must change. Until it accepts connections, only a restart can change that.
 fn complete_or_stop(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
     match complete(view, holder) {
         Completion::From(conf) if view.conf.as_ref() == Some(&*conf) => come_up(view, holder, false),
@@ -237,13 +243,13 @@ fn complete_or_stop(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction>
     }
 }
 
-/// Where this server's data stands towards the holder's.
+/// The relation of this server's WAL to the lease holder's timeline history.
 enum Line {
-    /// Nothing here is missing there.
+    /// All of this server's WAL is in that history.
     Same,
-    /// It has WAL that the holder has not.
+    /// This server has WAL that the lease holder lacks.
     Left,
-    /// The holder has not told its history yet.
+    /// The lease holder has not reported its history yet.
     Unknown,
 }
 
@@ -252,8 +258,9 @@ fn line(view: &NodeView<'_>, position: Position) -> Line {
     if view.memory.diverged == Some(epoch) || view.pg.strayed.is_some() {
         return Line::Left;
     }
-    // Timeline numbers are reserved: what is on this epoch's timeline can only come from this epoch's holder. Who streams from another
-    // standby goes along when that one is promoted by hand, on a timeline that nobody was granted.
+    // Timeline numbers are reserved, so WAL on this epoch's timeline can only come from its lease holder. Having
+    // followed it earlier is not enough: a cascading standby follows a manually promoted upstream onto a timeline that
+    // was never granted.
     let followed = view.memory.lineage == Some(epoch) && view.state.was_granted(position.timeline);
     if followed || position.timeline == view.state.timeline {
         return Line::Same;
@@ -268,7 +275,7 @@ fn line(view: &NodeView<'_>, position: Position) -> Line {
     by_history(view, position)
 }
 
-/// The same, by nothing but what the holder tells of its timeline.
+/// Determines the relation from the lease holder's reported timeline history alone.
 fn by_history(view: &NodeView<'_>, position: Position) -> Line {
     let history = view
         .holder
@@ -297,7 +304,7 @@ fn follow(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decisio
         Line::Unknown => {
             let conf = view.alone();
             if view.conf.as_ref().is_some_and(|now| now.upstream.is_some()) {
-                // The upstream of an older epoch must not feed it any more.
+                // Stop receiving WAL from the upstream of an older epoch.
                 return Decision::act(
                     "leave-the-old-primary",
                     NodeAction::Configure { conf, lineage: None },
@@ -346,7 +353,7 @@ fn stream(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decisio
     }
     let waited = view.without_stream_for();
     let name = view.state.name_of(holder);
-    // What lies on a line was seen when the server began to follow it; it may have been given WAL of another one since.
+    // The history was compared when the server began to follow, but it may have received WAL of another timeline since.
     if let (Line::Left, Some(source)) = (by_history(view, standby.position), view.upstream(holder)) {
         let reason = Reason::shut(
             "standby-is-on-the-line",
@@ -378,7 +385,8 @@ fn stream(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decisio
     help(view, holder, waited, "not-streaming").unwrap_or_else(|| Decision::wait("not-streaming", since))
 }
 
-/// What is done about the cause, if it is known. Only what has lasted costs the server its sessions, or the node its copy.
+/// Returns the decision for a diagnosed cause, if there is one. Only a persistent problem leads to a restart or a
+/// reinitialization.
 fn help(view: &NodeView<'_>, holder: NodeId, waited: Duration, rule: &str) -> Option<Decision<NodeAction>> {
     let mend = stalled::mend(view, holder)?;
     let lasts = waited > PATIENCE;
@@ -391,7 +399,8 @@ fn help(view: &NodeView<'_>, holder: NodeId, waited: Duration, rule: &str) -> Op
     })
 }
 
-/// A server that admits nobody yet, or does not know yet where its WAL ends, is replaying. It may lack WAL for that.
+/// Decides for a server that is still replaying: it accepts no connections yet, or its end of WAL is unknown. It may
+/// lack WAL to finish.
 fn come_up(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<NodeAction> {
     const RULE: &str = "server-replays";
     if let Some(conf) = with_shorter_delay(view).filter(|_| !pledged) {
@@ -434,13 +443,14 @@ fn come_up(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<NodeA
     let held = found.replays.is_none() || unmoved > REPLAYS;
     let help = held.then(|| help(view, holder, unmoved, RULE)).flatten();
     match help {
-        // What it told when it pledged has to stay true.
+        // A pledged node takes no action, so that its reported position stays valid.
         Some(help) if help.actions.is_empty() || !pledged => help.because(told),
         _ => Decision::wait(RULE, told),
     }
 }
 
-/// A delayed standby counts as starting until it has replayed its local WAL, so a change of the delay cannot wait for that.
+/// Returns a new configuration if the replay delay was shortened. A delayed standby counts as starting until it has
+/// replayed its local WAL, so the change cannot wait for that.
 fn with_shorter_delay(view: &NodeView<'_>) -> Option<Conf> {
     let alone = view.alone();
     let waits_for = view
@@ -519,8 +529,10 @@ fn copy_anew(view: &NodeView<'_>, holder: NodeId, why: &str) -> Decision<NodeAct
     }
 }
 
-/// Whether the holder's server is writable on the epoch's own timeline, and so can be copied from. Its gate is waited for
-/// unless its first row itself waits for a standby: in `strict` mode there is none before the first copy is made.
+/// Returns whether the lease holder's server is writable on the epoch's timeline, and so can be copied.
+///
+/// The copy normally waits for the epoch's first commit, unless that commit itself waits for a standby. In `strict`
+/// mode, there is none before the first copy.
 pub(super) fn holder_serves(view: &NodeView<'_>) -> bool {
     let row_waits_for_us = view.state.sync_rule().is_some_and(|rule| rule.k > 0);
     let promoted = view

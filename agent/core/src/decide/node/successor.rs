@@ -1,4 +1,4 @@
-//! Who could take over from this node, by what it knows: asked before a working lease is given up.
+//! Predicts which node could take over from this one. Checked before a valid lease is released.
 
 use super::NodeView;
 use crate::cluster::{Pledged, Quorum, SyncMode};
@@ -9,10 +9,10 @@ use crate::shared::Shared;
 use crate::units::Size;
 use crate::view::{NodeReport, Server};
 
-/// The node that would take over, as far as can be told from here: the coordinator decides.
+/// Returns the node that would probably take over. The coordinator makes the actual decision.
 ///
 /// # Errors
-/// Why nobody could, for people.
+/// No node could take over. The message gives the reason.
 pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, String> {
     let standing: Vec<(&Shared<NodeReport>, Position)> = view
         .peers

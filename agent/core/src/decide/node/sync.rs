@@ -1,11 +1,11 @@
-//! The synchronous set: who must have a commit before it is acknowledged, and the two-record walk that changes it.
+//! Maintains the synchronous set, which changes in two log entries.
 //!
-//! * The replicated state always lists every rule that may be in force: a new one is committed (`SyncBegin`) before the
-//!   server is told of it, and an old one is dropped (`SyncDone`) only when every commit it may have acknowledged is on
+//! * The replicated state always lists every rule that may be in effect. A new rule is committed (`SyncBegin`) before
+//!   the server gets it. An old rule is dropped (`SyncDone`) only when every commit that it may have acknowledged is on
 //!   `k` members of the new one.
-//! * That is shown by a mark in the WAL, written after the reload was confirmed: by then the
-//!   postmaster has signalled every walsender, and a walsender re-reads its configuration before it looks at the reply
-//!   that confirms the mark. Once all connected walsenders have confirmed it, none releases by the old rule any more.
+//! * The evidence is a WAL marker, written after the reload was confirmed. By then the postmaster has signaled every
+//!   WAL sender, and a sender reloads its configuration before it reads the reply that confirms the marker. Once all
+//!   connected senders have confirmed it, none releases a commit under the old rule.
 
 use super::{Decision, NodeAction, NodeView};
 use crate::cluster::{Command, Replica, SyncMode, SyncRule};
@@ -16,7 +16,7 @@ use crate::view::{PrimaryView, StandbyConnection};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A standby joins the synchronous set when it is no further behind than this, bytes.
+/// A standby joins the synchronous set when it lags by at most this many bytes.
 const JOIN_LAG: u64 = 16 << 20;
 /// Standbys have at least this long to follow a new primary before it commits without them.
 const FOLLOW_MS: u64 = 3_000;
@@ -26,7 +26,7 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
         return Decision::rest("no-rule");
     };
     let connected = connections(view, primary);
-    // A silent node's WAL sender still counts below, where every sender must confirm the mark.
+    // A silent node's WAL sender still counts below, where every sender must confirm the marker.
     let mut responding = connected.clone();
     responding.retain(|replica, _| !view.memory.presence.silent.contains(&replica.node));
     let (wanted, wake_at) = wanted(view, primary, &responding, current);
@@ -50,7 +50,7 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
         return with_wake(Decision::rest("primary-serves"), wake_at);
     }
     let Some((marked, mark)) = view.memory.sync_mark.as_ref().filter(|(rule, _)| rule == current) else {
-        // From "nobody waits" the checkpointer, too, must have seen the change before commits wait.
+        // After a rule with `k = 0`, commits wait only once the checkpointer has seen the change too.
         let from_zero = view.state.sync.iter().any(|rule| rule.k == 0);
         return Decision::act(
             "mark-the-wal",
@@ -98,7 +98,7 @@ fn with_wake(decision: Decision<NodeAction>, at: Option<MonoTime>) -> Decision<N
     }
 }
 
-/// The standbys that stream under a name of this epoch.
+/// Returns the standbys that stream under a name of this epoch.
 fn connections<'a>(
     view: &NodeView<'_>,
     primary: &'a PrimaryView,
@@ -115,7 +115,7 @@ fn connections<'a>(
         .collect()
 }
 
-/// The rule that the cluster should have now, and when to look again because an absence turns into a loss.
+/// Returns the rule that the cluster should have now, and the time at which the next absent standby times out.
 fn wanted(
     view: &NodeView<'_>,
     primary: &PrimaryView,
@@ -193,7 +193,7 @@ fn wanted(
     (rule, wake_at)
 }
 
-/// Whether a node is kept out of the synchronous set by an operator.
+/// Returns whether an operator has excluded a node from the synchronous set.
 fn left_out(view: &NodeView<'_>, node: NodeId) -> bool {
     view.state.maintenance.contains(&node)
         || view.state.fenced.contains_key(&node)

@@ -1,11 +1,11 @@
-//! While `pg_upgrade` makes another version's cluster out of this one, and after it: the primary shuts down cleanly, with its standbys
-//! having everything, and then no server of this cluster runs.
+//! Node decisions during and after an upgrade with `pg_upgrade`. The primary shuts down cleanly, so that its standbys
+//! receive all its WAL, and then no server of this cluster runs.
 
 use super::{Decision, NodeAction, NodeView, restoring};
 use crate::cluster::UpgradePhase;
 use crate::reason::Reason;
 
-/// What that asks of this node; `None` where the ordinary rules hold.
+/// Returns this node's decision during such an upgrade; `None` if the ordinary rules apply.
 pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let phase = view.state.stands_still()?;
     let wait = |found: &str| {
@@ -20,7 +20,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         return Some(restoring::end_the_epoch(view, why, wait));
     }
     if phase == UpgradePhase::Stopping {
-        // Standbys receive the rest.
+        // The standbys keep running, to receive the remaining WAL.
         return (view.state.holder == Some(view.me)).then(|| wait("the cluster is stopped for pg_upgrade"));
     }
     Some(match restoring::is_up(&view.pg.server) {

@@ -1,4 +1,4 @@
-//! What stands in the answers.
+//! Tests of the response bodies.
 
 use super::rig::*;
 use crate::cluster::{Drilled, DutyKind, DutyOutcome, DutyRecord};
@@ -125,7 +125,7 @@ fn metrics_tell_how_recent_the_last_drills_data_were() {
         .lines()
         .filter(|line| line.starts_with("pgctl_drill_last_reached"));
     let lines: Vec<&str> = lines.collect();
-    assert_eq!(lines.len(), 1, "what is not known is not told: {lines:?}");
+    assert_eq!(lines.len(), 1, "unknown values must be omitted: {lines:?}");
     assert!(
         lines[0].ends_with("repository=\"far\",which=\"newest\"} 4"),
         "{lines:?}"

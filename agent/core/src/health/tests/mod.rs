@@ -1,3 +1,5 @@
+//! Tests of the status codes of the health endpoints.
+
 mod bodies;
 mod interruptions;
 mod rig;
@@ -185,7 +187,7 @@ fn a_lease_of_an_older_epoch_or_of_another_holder_counts_for_nothing() {
 fn answers_decay_when_the_server_is_no_longer_looked_at() {
     let soon = later(Duration::from_secs(3));
     let late = later(Duration::from_millis(3_001));
-    // The lease is renewed all the time: only the driver and the server hang.
+    // The lease is still being renewed; only the driver and the server are hung.
     let renewed = HealthSnapshot {
         lease: Some(HeldLease {
             epoch: Epoch(5),

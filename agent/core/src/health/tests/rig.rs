@@ -29,7 +29,7 @@ pub(super) fn member(name: &str, kind: MemberKind) -> Member {
     }
 }
 
-/// Three data nodes and a witness in epoch 5; n1 holds it, commits wait for any one of n2.
+/// Three data nodes and a witness in epoch 5. n1 holds the lease, and commits wait for n2.
 pub(super) fn state() -> ClusterState {
     ClusterState {
         name: "demo".to_owned(),
@@ -202,7 +202,7 @@ pub(super) fn snapshot(node: NodeId, server: Server) -> HealthSnapshot {
     }
 }
 
-/// n1, serving clients, its lease renewed just now.
+/// A snapshot of n1, which serves clients and has just renewed its lease.
 pub(super) fn serving() -> HealthSnapshot {
     HealthSnapshot {
         lease: Some(HeldLease {
@@ -214,7 +214,7 @@ pub(super) fn serving() -> HealthSnapshot {
     }
 }
 
-/// n2, in the synchronous set, streaming.
+/// A snapshot of n2, a streaming standby in the synchronous set.
 pub(super) fn following() -> HealthSnapshot {
     snapshot(N2, Server::Standby(standby_view()))
 }

@@ -1,4 +1,4 @@
-//! The prediction of which failures a cluster survives.
+//! Tests of the prediction of which failures a cluster survives.
 
 use super::rig::*;
 use crate::cluster::{ClusterState, Pause, SyncMode};
@@ -8,7 +8,7 @@ use crate::time::WallTime;
 use crate::view::Server;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Three data nodes, of which n1 is the primary and `responding` have reported.
+/// Assesses a cluster of three data nodes in which n1 is the primary and the nodes in `responding` have reported.
 fn assessed(responding: &[NodeId], change: impl FnOnce(&mut ClusterState)) -> Safety {
     let mut state = state();
     state.members.remove(&W4);

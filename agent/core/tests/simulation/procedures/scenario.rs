@@ -33,7 +33,7 @@ pub enum Injection {
     Repeat,
     /// The command is committed again after the next one.
     RepeatLate,
-    /// The primary's machine fails while the command is on its way to the log.
+    /// The primary's machine fails while the command is in transit to the log.
     KillPrimaryBefore,
     KillPrimaryAfter,
     /// The operator starts another procedure.

@@ -111,13 +111,13 @@ impl World {
             .filter(|epoch| serves && *epoch == lease.epoch())
     }
 
-    /// Checks and effects of a committed command.
+    /// Runs the checks and applies the effects of a committed command.
     pub fn procedure_entry(&mut self, before: &ClusterState, after: &ClusterState) {
         self.track_source_cluster(before, after);
         self.check_rollout_entry(before, after);
     }
 
-    /// The first procedure that has not ended, or whose effects are not complete.
+    /// Describes the first procedure that has not finished, or whose effects are incomplete.
     pub fn unfinished_procedure(&self) -> Option<String> {
         let state = self.raft.newest();
         let rollout = state.rollouts.current.as_ref();

@@ -1,5 +1,5 @@
-//! The replication password (`driver/passwords.rs`, `driver/promoting.rs`). A server accepts the password of the last
-//! `ALTER ROLE` that it has replayed. A standby logs in with the password in its configuration.
+//! Models the replication password (`driver/passwords.rs`, `driver/promote.rs`). A server accepts the password of the
+//! last `ALTER ROLE` that it has replayed. A standby logs in with the password in its configuration.
 
 use super::Defect;
 use crate::clock::{MS, Time};

@@ -1,4 +1,4 @@
-//! One PgBouncer with one database, which every data node's agent controls (`neighbours/pgbouncer`).
+//! Models one PgBouncer with one database, which every data node's agent controls (`integrations/pgbouncer`).
 
 use super::Defect;
 use crate::raft::id;
@@ -62,7 +62,7 @@ impl World {
             None if self.is_recording(node) => return Pause::Pending,
             None => {}
         }
-        // The agent takes a pause without a record for an operator's, and leaves it alone.
+        // The agent attributes a pause without a record to an operator, and does not resume it.
         let ours = !self.effects.pooler_paused || state.pooler_pauses.values().any(names_the_database);
         let client = &mut self.tasks(node).pooler;
         client.paused |= ours;

@@ -1,4 +1,4 @@
-//! An operator's reinitialization of a standby (`driver/own_server.rs`, `driver/reinit.rs`).
+//! Models an operator's reinitialization of a standby (`driver/local_server.rs`, `driver/reinit.rs`).
 
 use crate::raft::id;
 use crate::world::World;

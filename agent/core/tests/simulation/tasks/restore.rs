@@ -1,4 +1,5 @@
-//! The data directory during an in-place restore (`driver/restoring.rs`). The recovery target is the end of a backup.
+//! Models the data directory during an in-place restore (`driver/restore.rs`). The recovery target is the end of a
+//! backup.
 
 use crate::postgres::Data;
 use crate::wal::Place;

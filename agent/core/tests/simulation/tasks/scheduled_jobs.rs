@@ -1,5 +1,5 @@
-//! A node runs the job that the coordinator has assigned to it: it works, seals its claim, publishes the result and
-//! reports the end (`archive/`).
+//! Models a scheduled job that the coordinator has assigned to a node (`archive/`). The node does the work, seals its
+//! claim, publishes the result and reports completion.
 
 use crate::clock::{MS, Time};
 use crate::postgres::Run;

@@ -1,5 +1,5 @@
-//! The other site of a planned move. It is one server without agents: it has streamed all WAL of this cluster, is promoted
-//! when this cluster has stopped, and stops writing before this cluster is promoted again.
+//! Models the other site of a planned move. It is a single server without agents. It has streamed all of this cluster's
+//! WAL, is promoted once this cluster has stopped, and stops writing before this cluster is promoted again.
 
 use crate::clock::{MS, Time};
 use crate::postgres::{Data, Run, SYSTEM};
@@ -10,7 +10,7 @@ use agent_core::handover::{RemoteServer, RemoteState, may_promote};
 use agent_core::not_streaming::{Answer, NotStreaming};
 use agent_core::pg::{ControlState, Lsn};
 
-/// Stands for the source cluster in place of a node's index.
+/// A pseudo node index that represents the source cluster.
 pub const SOURCE: usize = usize::MAX;
 
 const WRITES_FOR: Time = 1_500 * MS;
@@ -84,7 +84,7 @@ impl World {
         }
     }
 
-    /// What the agent learns from the upstream if its standby has WAL that the source cluster lacks.
+    /// Returns the diagnosis that the agent gets if its standby has WAL that the source cluster lacks.
     pub fn divergence_from_source(&self, node: usize) -> Option<NotStreaming> {
         let (end, own) = (
             self.source_cluster_data()?.place,

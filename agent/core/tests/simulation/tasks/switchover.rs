@@ -70,7 +70,7 @@ impl World {
         let Some(mut preparer) = self.tasks(node).preparer.take() else {
             return;
         };
-        // Nothing interrupts a pause that has begun.
+        // A pause that has started is never interrupted.
         let current = state.switchover.as_ref() == Some(&preparer.switchover);
         if !current && !matches!(preparer.stage, Stage::Pause) {
             self.release_pooler(node, Owner::Switchover);

@@ -1,6 +1,6 @@
-//! The executor of a major upgrade (`upgrade/executor.rs`, `sides.rs`, `in_place.rs` and `new_side.rs`).
+//! Models the executor of a major upgrade (`upgrade/executor.rs`, `cutover.rs`, `pg_upgrade.rs` and `new_agent.rs`).
 //!
-//! Of the new cluster, only one fact is modeled: whether it accepts clients. Logical replication is not modeled, and
+//! The only modeled property of the new cluster is whether it accepts clients. Logical replication is not modeled, and
 //! `pg_upgrade` copies the files.
 
 use super::pooler::{Owner, Pause};
@@ -40,7 +40,7 @@ pub struct Executor {
     stopping_since: Option<Time>,
 }
 
-/// The epoch and the turn of client access on which a step is based.
+/// The epoch and the client admission number on which a step is based.
 type Basis = (Epoch, u64);
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -220,7 +220,7 @@ impl World {
         cluster
     }
 
-    /// Tells the new cluster whether to accept clients. It rejects an outdated request.
+    /// Sets whether the new cluster accepts clients. An outdated request is ignored.
     fn control_new_cluster(&mut self, upgrade: &Upgrade) {
         let (wanted, cluster) = (upgrade.new_side(), self.new_cluster(upgrade));
         if wanted.turn > cluster.turn {

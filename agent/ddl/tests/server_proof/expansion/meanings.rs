@@ -1,4 +1,4 @@
-//! What one program writes, and what the other one then reads, case by case.
+//! Tests what each application version reads after the other has written.
 
 use super::super::on_each_version;
 use super::{Stage, one, said};
@@ -12,7 +12,7 @@ CREATE TRIGGER touch BEFORE INSERT OR UPDATE ON t FOR EACH ROW EXECUTE FUNCTION 
 INSERT INTO t VALUES (1, 10, 'x'), (2, NULL, NULL);
 ";
 
-/// Tenths in the new version; what is not a whole one is lost on the way back.
+/// The new version stores tenths. The reverse conversion drops the fraction.
 const CHANGE: &str = "
 -- pgctl:down a = floor(a / 10)
 ALTER TABLE t ALTER COLUMN a TYPE numeric USING a * 10;
@@ -40,7 +40,7 @@ fn each_side_reads_what_the_other_wrote() {
             ("INSERT INTO app_v2.t (id, a) VALUES (3, 57)", "5", "57"),
             ("INSERT INTO app_v2.t (id, a) VALUES (3, NULL)", "", ""),
             ("INSERT INTO t (id) VALUES (3)", "", ""),
-            // What is more exact there stays so while nobody writes the old column, even to the value that it has.
+            // The more precise new value is kept until the old column actually changes.
             (
                 "INSERT INTO app_v2.t (id, a) VALUES (3, 57); UPDATE t SET b = 'c' WHERE id = 3",
                 "5",
@@ -76,7 +76,7 @@ fn each_side_reads_what_the_other_wrote() {
                 "",
                 "",
             ),
-            // Equal, and not the same.
+            // The values are equal, but their stored representations differ.
             (
                 "INSERT INTO app_v2.t (id, a) VALUES (3, 50); UPDATE app_v2.t SET a = 50.00 WHERE id = 3",
                 "5",
@@ -92,13 +92,13 @@ fn each_side_reads_what_the_other_wrote() {
                 "5",
                 "59",
             ),
-            // As a subscription applies rows, and as they are loaded with triggers off.
+            // Writes by a subscription, or a bulk load with ordinary triggers disabled.
             (
                 "SET session_replication_role = replica; INSERT INTO t VALUES (3, 5); UPDATE t SET a = 7 WHERE id = 3",
                 "7",
                 "70",
             ),
-            // Both at once, as from a publisher with both columns: they belong together already, or the old one counts.
+            // Both columns are written, as by a publisher that has both. If they disagree, the old column wins.
             ("INSERT INTO t (id, a, pgctl_new_a) VALUES (3, 5, 57)", "5", "57"),
             (
                 "INSERT INTO t VALUES (3, 1); UPDATE t SET a = 5, pgctl_new_a = 57 WHERE id = 3",
@@ -110,7 +110,7 @@ fn each_side_reads_what_the_other_wrote() {
                 "9",
                 "90",
             ),
-            // Triggers of the table's own know the old column.
+            // The table's own triggers see the old column.
             (
                 "CREATE TRIGGER twice BEFORE INSERT OR UPDATE ON t FOR EACH ROW EXECUTE FUNCTION twice(); INSERT INTO app_v2.t (id, a) \
               VALUES (3, 57)",
@@ -131,7 +131,7 @@ fn each_side_reads_what_the_other_wrote() {
             client.batch_execute("ROLLBACK").await.expect("back");
             assert_eq!(found, format!("{old}|{new}"), "{writes}");
         }
-        // Whoever writes by a function with a path of its own is told apart no less.
+        // A write from a function with its own search path is attributed to the right version.
         let pinned = "CREATE FUNCTION public.pinned() RETURNS void LANGUAGE sql SET search_path = app_v2, public AS 'UPDATE t SET a = 83 WHERE id = 1'; \
                       SET search_path = public; SELECT public.pinned(); RESET search_path";
         stage.admin.batch_execute(pinned).await.expect("a function");
@@ -146,7 +146,7 @@ fn each_side_reads_what_the_other_wrote() {
             .admin
             .batch_execute("UPDATE app_v2.t SET a = 1e30 WHERE id = 1")
             .await;
-        assert!(refused.is_err(), "the old program cannot hold that");
+        assert!(refused.is_err(), "the value does not fit in the old column");
     });
 }
 
@@ -190,7 +190,7 @@ fn names_change_without_a_trigger_and_two_versions_follow_each_other() {
             "6"
         );
 
-        // The former version's views are the old version now; they go with it.
+        // The previous version's views now act as the old version, and are dropped with it.
         let next = stage
             .survey(
                 "app_v3",

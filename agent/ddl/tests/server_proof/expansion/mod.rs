@@ -1,4 +1,4 @@
-//! Two versions of a schema side by side, on real servers: the steps as a rollout would run them, without the cluster.
+//! Tests expand and contract on real servers. The fixture runs the steps as a rollout would, without a cluster.
 
 mod meanings;
 mod partitions;
@@ -15,7 +15,7 @@ use ddl::expand::{
 use ddl::plan::{Class, Step};
 use tokio_postgres::Client;
 
-/// As the agent makes it.
+/// The version table, as the agent creates it.
 const LEDGER: &str = "
 CREATE SCHEMA pgctl;
 CREATE TABLE pgctl.versions (version text PRIMARY KEY, state text NOT NULL, expansion jsonb NOT NULL,
@@ -23,11 +23,11 @@ CREATE TABLE pgctl.versions (version text PRIMARY KEY, state text NOT NULL, expa
 GRANT USAGE ON SCHEMA pgctl TO app; GRANT SELECT, INSERT, UPDATE, DELETE ON pgctl.versions TO app;
 ";
 
-/// A database of its own kind, owned by a role without special rights, as a rollout works in it.
+/// A clean database whose schema belongs to an unprivileged role, as in a real rollout.
 pub struct Stage {
     /// A superuser's session.
     pub admin: Client,
-    /// In the name of the role that carries changes out.
+    /// A session with the rollout role.
     pub worker: Client,
 }
 
@@ -63,7 +63,7 @@ impl Stage {
         let sql = FACTS_SQL
             .replace(":role", "'app'")
             .replace(":tables", &format!("ARRAY[{}]::text[]", names.join(", ")));
-        // As the agent asks: names come out whole.
+        // Use the agent's search path, so that names are schema-qualified.
         let answer = format!("SET search_path = pg_catalog; {sql}; ");
         let text = one(&self.admin, &answer).await;
         self.admin
@@ -142,7 +142,7 @@ impl Stage {
         }
     }
 
-    /// Takes steps back, last first.
+    /// Reverts steps in reverse order.
     pub async fn undo(&self, steps: &[Step]) -> Result<(), tokio_postgres::Error> {
         for step in steps.iter().rev() {
             let undo = match &step.class {
@@ -160,7 +160,7 @@ impl Stage {
         Ok(())
     }
 
-    /// All that there is, as text: columns, indexes, constraints, triggers, views, functions, schemas.
+    /// Returns a text snapshot of the columns, indexes, constraints, triggers, schemas, versions and sequences.
     pub async fn schema(&self) -> String {
         self.one(
             "SELECT string_agg(line, chr(10) ORDER BY line) FROM (\
@@ -181,7 +181,7 @@ impl Stage {
     }
 }
 
-/// The last value of the last row.
+/// Returns the first column of the last row.
 pub async fn one(client: &Client, sql: &str) -> String {
     let found = rows(client, sql)
         .await
@@ -193,7 +193,7 @@ pub async fn one(client: &Client, sql: &str) -> String {
         .unwrap_or_else(|| panic!("no row for {sql}"))
 }
 
-/// What the server has said.
+/// Returns the server's error message.
 pub fn said(error: &tokio_postgres::Error) -> String {
     error
         .as_db_error()

@@ -1,11 +1,11 @@
-//! Tables with partitions: changed with all of them, and with those that are made meanwhile.
+//! Tests expansion of partitioned tables, including partitions that are created during the rollout.
 
 use super::super::on_each_version;
 use super::{Stage, one, said};
 use ddl::expand::Keep;
 use ddl::plan::{Class, Step};
 
-/// A partition with partitions of its own, one whose columns are in another order, and one that takes the rest.
+/// Includes a subpartitioned partition and one with a different column order.
 const SETUP: &str = "
 CREATE TABLE parts (day int NOT NULL, id int NOT NULL, amount numeric(12,2) NOT NULL DEFAULT 0, note text,
     PRIMARY KEY (day, id), CONSTRAINT positive CHECK (amount >= 0)) PARTITION BY LIST (day);
@@ -23,7 +23,7 @@ INSERT INTO parts SELECT 1 + n % 3, n, n + 0.25, 'n' || n FROM generate_series(1
 GRANT SELECT, INSERT, UPDATE ON parts TO program;
 ";
 
-/// The new value says less than the old one.
+/// The new type is less precise than the old one.
 const CHANGE: &str = "
 -- pgctl:down amount = amount::numeric
 ALTER TABLE parts ALTER COLUMN amount TYPE int USING round(amount)::int, ALTER COLUMN amount SET DEFAULT 0;
@@ -51,7 +51,7 @@ fn a_partitioned_table_is_changed_with_its_partitions_and_rows_move_between_them
         let invalid = "SELECT count(*) FROM pg_index WHERE NOT indisvalid";
         assert_eq!(stage.one(invalid).await, "0");
 
-        // Old and new programs change rows, and move them to other partitions, with values that only the old type can say.
+        // Both versions update rows and move them between partitions, with values that only the old type can represent.
         let program = server.connect().await.expect("a connection");
         program.batch_execute("SET ROLE program").await.expect("a role");
         for (id, sql, expected) in [
@@ -90,7 +90,7 @@ fn a_partitioned_table_is_changed_with_its_partitions_and_rows_move_between_them
                 .unwrap_or_else(|error| panic!("{sql}: {}", said(&error)));
             assert_eq!(row(&stage, id).await, expected, "{sql}");
         }
-        // One that is made meanwhile, written to by its name, and as a subscription writes.
+        // A partition created after the expansion, written to directly and in replica mode, like a subscription.
         stage
             .worker
             .batch_execute("CREATE TABLE parts_4 PARTITION OF parts FOR VALUES IN (4)")
@@ -109,7 +109,7 @@ fn a_partitioned_table_is_changed_with_its_partitions_and_rows_move_between_them
         let differ = "SELECT count(*) FROM parts WHERE pgctl_new_amount IS DISTINCT FROM round(amount)";
         assert_eq!(stage.one(differ).await, "0", "the versions differ");
 
-        // Who reads a partition by its own name is seen as well.
+        // A reader that names a partition directly also counts as usage.
         let early = stage.contraction(Keep::New, Some(1)).await.expect("steps");
         tokio::time::sleep(std::time::Duration::from_millis(2_500)).await;
         let reader = server.connect().await.expect("a connection");
@@ -175,8 +175,8 @@ fn a_version_of_a_partitioned_table_that_is_aborted_behind_any_step_leaves_nothi
             stage
                 .undo(&plan[..done])
                 .await
-                .unwrap_or_else(|error| panic!("behind {done}: {}", said(&error)));
-            assert_eq!(stage.schema().await, schema, "behind {done} steps");
+                .unwrap_or_else(|error| panic!("after step {done}: {}", said(&error)));
+            assert_eq!(stage.schema().await, schema, "after {done} steps");
         }
         stage.run(&stage.plan(CHANGE).await).await.expect("it opens");
         stage
@@ -189,7 +189,7 @@ fn a_version_of_a_partitioned_table_that_is_aborted_behind_any_step_leaves_nothi
             .await
             .expect_err("the index would be lost");
         assert!(refused.join(" ").contains("the index own"), "{refused:?}");
-        let back = stage.contraction(Keep::Old, Some(1)).await.expect("a way back");
+        let back = stage.contraction(Keep::Old, Some(1)).await.expect("rollback steps");
         stage
             .run(&back)
             .await
@@ -199,11 +199,11 @@ fn a_version_of_a_partitioned_table_that_is_aborted_behind_any_step_leaves_nothi
             .batch_execute("DROP INDEX own")
             .await
             .expect("it goes");
-        assert_eq!(stage.schema().await, schema, "given up");
+        assert_eq!(stage.schema().await, schema, "the schema after the rollback");
     });
 }
 
-/// As a rollout carries steps out whose partition may be gone.
+/// Runs steps as a rollout does, skipping index builds on partitions that no longer exist.
 async fn run_what_is_there(stage: &Stage, steps: &[Step]) {
     for step in steps {
         if let Class::CreateIndex {
@@ -255,7 +255,7 @@ fn partitions_that_come_and_go_while_a_version_is_being_opened_leave_no_index_wi
             .await
             .unwrap_or_else(|error| panic!("{}", said(&error)));
 
-        // Whatever else keeps an index from being whole: the version does not open.
+        // If a partitioned index is incomplete for any other reason, the version must not open.
         let stage = Stage::set(&server, SETUP).await;
         let plan = stage.plan(CHANGE).await;
         let left_out = plan

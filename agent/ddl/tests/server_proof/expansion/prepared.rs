@@ -1,4 +1,4 @@
-//! What programs have prepared before a version is opened or contracted.
+//! Tests statements that applications prepared before a version is opened or contracted.
 
 use super::super::on_each_version;
 use super::side_by_side::{CHANGE, SETUP};
@@ -6,7 +6,7 @@ use super::{Stage, said};
 use ddl::expand::Keep;
 use tokio_postgres::Client;
 
-/// As any ADD COLUMN: the result has another column than the client was told.
+/// The error after any ADD COLUMN, when a prepared statement's result columns change.
 const CHANGED: &str = "cached plan must not change result type";
 
 async fn works(client: &Client, names: &[&str]) {
@@ -57,7 +57,7 @@ fn prepared_statements_outlive_both_ends_of_a_version_but_for_stars_on_the_table
         let contraction = stage.contraction(Keep::New, None).await.expect("steps");
         stage.run(&contraction).await.expect("it is contracted");
         works(&new, &["named", "written", "changed", "star"]).await;
-        // By now the old program is gone; where it is not, it learns of it.
+        // The old application should be gone by now. If it is still running, it gets an error.
         fails(&old, "written").await;
         stage
             .run(&stage.contraction(Keep::Tables, None).await.expect("steps"))

@@ -1,10 +1,10 @@
-//! What cannot be carried over is named, with what to do about it, before anything is done.
+//! Tests that objects that cannot be migrated are reported by name, with a remedy, before anything changes.
 
 use super::super::on_each_version;
 use super::{Stage, said};
 use ddl::expand::{Permits, steps};
 
-/// (what there is, what is wanted, what the refusal says)
+/// Each case is (setup, change, expected error text).
 const CASES: &[(&str, &str, &str)] = &[
     (
         "CREATE TABLE t (id int PRIMARY KEY, a int GENERATED ALWAYS AS IDENTITY)",
@@ -199,7 +199,7 @@ fn what_cannot_be_carried_over_is_refused_by_its_name() {
             .survey("app_v2", change, permits)
             .await
             .expect("subscribers are ready");
-        // A list of columns leaves the new ones out; what it names the server does not drop.
+        // A publication's column list excludes the shadow columns, but the server refuses to drop a listed column.
         if server.version >= 15 {
             let listed = async |columns: &str| {
                 let sql = format!("DROP PUBLICATION u; CREATE PUBLICATION u FOR TABLE t ({columns})");
@@ -273,11 +273,11 @@ fn what_the_server_refuses_it_refuses_before_a_program_would_suffer() {
                 .worker
                 .batch_execute("INSERT INTO t VALUES (7, '7')")
                 .await
-                .expect("programs go on");
-            stage.undo(&plan[..done]).await.expect("it is taken back");
+                .expect("applications can still write");
+            stage.undo(&plan[..done]).await.expect("the steps are reverted");
             assert_eq!(stage.schema().await, schema, "{change}");
         }
-        // A conversion that the old value does not survive stops whoever writes it, and the way back is open.
+        // A conversion that fails for an existing value stops the backfill, and the expansion can still be reverted.
         let stage = Stage::set(
             &server,
             "CREATE TABLE t (id int PRIMARY KEY, a text); INSERT INTO t VALUES (1, 'x')",
@@ -298,6 +298,6 @@ fn what_the_server_refuses_it_refuses_before_a_program_would_suffer() {
             "{}",
             said(&refused)
         );
-        stage.undo(&plan[..2]).await.expect("it is taken back");
+        stage.undo(&plan[..2]).await.expect("the steps are reverted");
     });
 }

@@ -1,4 +1,4 @@
-//! The old and the new program write at once, through connections that they share, from before the version is opened until
+//! Tests old and new applications writing concurrently through shared connections, from before the version opens until
 //! after it is contracted.
 
 use super::super::on_each_version;
@@ -32,7 +32,7 @@ ALTER TABLE orders ALTER COLUMN id TYPE bigint, ALTER COLUMN customer TYPE bigin
 ALTER TABLE orders RENAME COLUMN note TO remark;
 ";
 
-/// Stands in for a pooler: each transaction gets whichever connection is free, whosever it was before.
+/// Simulates a transaction pooler: each transaction gets any free connection.
 struct Pool {
     free: Mutex<mpsc::UnboundedReceiver<Client>>,
     back: mpsc::UnboundedSender<Client>,
@@ -54,7 +54,7 @@ impl Pool {
     }
 }
 
-/// A program, of the old version or of the new.
+/// An application that uses either the old or the new version.
 struct Program {
     new: bool,
     pool: Arc<Pool>,
@@ -71,7 +71,7 @@ impl Program {
         }
     }
 
-    /// As this program writes so many cents.
+    /// Formats an amount in this version's unit.
     fn sum(&self, cents: u64) -> String {
         if self.new {
             format!("{}.{:02}", cents / 100, cents % 100)
@@ -86,7 +86,8 @@ impl Program {
         answer
     }
 
-    /// Works until it is stopped; the rows that it wrote, as they should be, and how often it added to the row of all.
+    /// Writes until stopped. Returns the expected contents of its rows, and how many times it incremented the shared
+    /// row.
     async fn work(self) -> (BTreeMap<u64, (u64, String)>, u64) {
         let note = if self.new { "remark" } else { "note" };
         let mut own: BTreeMap<u64, (u64, String)> = BTreeMap::new();
@@ -185,7 +186,7 @@ fn no_write_of_either_program_is_lost_and_each_sees_the_other_s() {
                       OR id <> pgctl_new_id OR customer <> pgctl_new_customer";
         assert_eq!(stage.one(differ).await, "0", "the versions differ");
 
-        // It is seen that the old one is in use: first by its writes, then by a reader that writes nothing.
+        // Use of the old version is detected, first from its writes and then from a read-only session.
         let early = stage.contraction(Keep::New, Some(2)).await.expect("steps");
         let refused = stage.run(&early).await.expect_err("it is in use");
         assert!(said(&refused).contains("old version"), "{}", said(&refused));
@@ -236,7 +237,7 @@ fn no_write_of_either_program_is_lost_and_each_sees_the_other_s() {
             .await;
         assert_eq!(all, (old_rounds + new_rounds).to_string(), "additions to one row");
         let untouched = "SELECT count(*) FROM orders WHERE id BETWEEN 2 AND 1500 AND amount <> id / 100.0";
-        assert_eq!(stage.one(untouched).await, "0", "rows that nobody wrote");
+        assert_eq!(stage.one(untouched).await, "0", "rows that were never updated");
         as_if_made_so(&stage).await;
         stage
             .run(&stage.contraction(Keep::Tables, None).await.expect("steps"))
@@ -251,7 +252,7 @@ fn no_write_of_either_program_is_lost_and_each_sees_the_other_s() {
     });
 }
 
-/// The tables are as if they had been made as the new version has them.
+/// Asserts that the tables look as if they had been created with the new schema.
 async fn as_if_made_so(stage: &Stage) {
     for (sql, expected) in [
         (

@@ -1,16 +1,16 @@
-//! Wherever an expansion is broken off, the old schema is there again, and nothing that was written is gone.
+//! Tests that aborting an expansion at any step restores the old schema and loses no writes.
 
 use super::super::on_each_version;
 use super::side_by_side::{CHANGE, SETUP};
 use super::{Stage, said};
 use ddl::expand::Keep;
 
-/// What an old program writes, at any time.
+/// Writes by the old application, valid at any step.
 const OLD_WRITES: &str = "
 INSERT INTO orders (id, customer, amount, note, parcel) VALUES (5000, 1, 250, 'old', 9);
 UPDATE orders SET amount = amount + 1 WHERE id BETWEEN 100 AND 110;
 ";
-/// What a new one writes, once it can; 7.257 is rounded as the column's type says.
+/// Writes by the new application, valid once the version is open. The column's type rounds 7.257.
 const NEW_WRITES: &str = "
 INSERT INTO app_v2.orders (id, customer, amount, remark, parcel) VALUES (5001, 2, 7.257, 'new', '11');
 UPDATE app_v2.orders SET amount = amount * 2, parcel = NULL WHERE id = 5000;
@@ -50,8 +50,8 @@ fn an_expansion_that_is_aborted_behind_any_step_leaves_the_old_schema_and_every_
             stage
                 .undo(&plan[..done])
                 .await
-                .unwrap_or_else(|error| panic!("behind {done}: {}", said(&error)));
-            assert_eq!(stage.schema().await, schema, "behind {done} steps");
+                .unwrap_or_else(|error| panic!("after step {done}: {}", said(&error)));
+            assert_eq!(stage.schema().await, schema, "after {done} steps");
             assert_eq!(stage.one(DATA).await, data, "behind {done} steps");
             let row = stage
                 .one("SELECT format('%s %s %s', id, amount, parcel) FROM orders WHERE id = 5000")
@@ -72,12 +72,12 @@ fn a_version_is_given_up_from_wherever_an_aborted_rollout_has_left_it() {
             stage.run(&plan[..done]).await.expect("steps");
             stage.admin.batch_execute(OLD_WRITES).await.expect("old writes");
             let data = stage.one(DATA).await;
-            let back = stage.contraction(Keep::Old, Some(1)).await.expect("a way back");
+            let back = stage.contraction(Keep::Old, Some(1)).await.expect("rollback steps");
             stage
                 .run(&back)
                 .await
-                .unwrap_or_else(|error| panic!("behind {done}: {}", said(&error)));
-            assert_eq!(stage.schema().await, schema, "behind {done} steps");
+                .unwrap_or_else(|error| panic!("after step {done}: {}", said(&error)));
+            assert_eq!(stage.schema().await, schema, "after {done} steps");
             assert_eq!(stage.one(DATA).await, data, "behind {done} steps");
         }
     });
@@ -90,7 +90,7 @@ fn a_version_that_is_in_use_is_not_given_up_and_one_that_lacks_something_is_not_
         stage.run(&stage.plan(CHANGE).await).await.expect("it opens");
         stage.admin.batch_execute(OLD_WRITES).await.expect("old writes");
         stage.admin.batch_execute(NEW_WRITES).await.expect("new writes");
-        let back = stage.contraction(Keep::Old, Some(5)).await.expect("a way back");
+        let back = stage.contraction(Keep::Old, Some(5)).await.expect("rollback steps");
         let refused = stage.run(&back).await.expect_err("it is in use");
         assert!(
             said(&refused).contains("new version was written to"),

@@ -22,7 +22,7 @@ pub(super) struct Local {
 /// A data directory that was set aside.
 pub(in crate::backup) struct OldData {
     pub root: PathBuf,
-    /// What was appended to the names of its tablespace directories.
+    /// The suffix that was appended to the names of its tablespace directories.
     pub suffix: String,
 }
 
@@ -30,7 +30,7 @@ pub(super) struct LocalChunk {
     pub content: Vec<u8>,
     /// SHA-256.
     pub digest: Vec<u8>,
-    /// It is from the old data directory, and not in the copy yet.
+    /// Whether the chunk comes from the old data directory, and is not in the copy yet.
     pub is_old: bool,
 }
 
@@ -46,7 +46,7 @@ impl OldData {
     }
 }
 
-/// `None` if the file does not reach `offset`.
+/// Reads one chunk. Returns `None` if the file does not reach `offset`.
 fn read_chunk(path: &Path, offset: u64) -> io::Result<Option<Vec<u8>>> {
     let mut file = match os_account::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -167,7 +167,7 @@ impl Local {
         .await
     }
 
-    /// The source archives its own WAL.
+    /// Marks a WAL file as archived, because the source archives its own WAL.
     pub async fn mark_archived(&self, name: String) -> Result<(), PgError> {
         self.at("write", "pg_wal/archive_status", move |directory| {
             create_directory(directory)?;

@@ -31,11 +31,11 @@ use std::time::Duration;
 const DOING: &str = "resume the copy";
 /// The unit of comparison, in bytes.
 const CHUNK: u64 = 1 << 20;
-/// Chunks that are requested ahead.
+/// How many chunk requests are in flight at once.
 const IN_FLIGHT: usize = 8;
 /// With fewer bytes, starting over is as fast.
 const WORTH_RESUMING: u64 = 8 << 20;
-/// The same for old data, of which every chunk must still be written.
+/// The corresponding threshold for an old data directory. It is higher, because every chunk must still be written.
 const WORTH_REUSING: u64 = 64 << 20;
 /// The source keeps a WAL segment at least until its next checkpoint has ended.
 const WAL_POLL: Duration = Duration::from_millis(500);
@@ -65,8 +65,10 @@ const OMITTED: [&str; 10] = [
     "tablespace_map",
 ];
 
+/// Resuming an interrupted copy.
 impl Instance {
-    /// The directory of an interrupted copy, if enough has arrived. `tablespaces` are the source's locations.
+    /// Returns the directory of an interrupted copy, if it has enough data to resume. `tablespaces` are the source's
+    /// locations.
     pub(super) async fn interrupted_copy(&self, tablespaces: Vec<String>) -> Option<PathBuf> {
         let measured = self.off_thread(move |instance| {
             let place = instance.config().beside(UNFINISHED);
@@ -81,11 +83,11 @@ impl Instance {
             let bytes: u64 = directories.iter().filter_map(|path| disk_usage(path).ok()).sum();
             Ok((bytes >= WORTH_RESUMING).then_some(place))
         });
-        // The next full copy reports what is wrong with a tablespace.
+        // Errors are ignored here, because the full copy reports any problem with a tablespace.
         measured.await.ok().flatten()
     }
 
-    /// The data directory that was set aside last, unless it is small.
+    /// Returns the data directory that was set aside last, unless it is too small to be worth reusing.
     pub(super) async fn reusable_data(&self) -> Option<OldData> {
         let measured = self.off_thread(|instance| {
             let Some((root, suffix)) = instance.newest_aside() else {
@@ -101,7 +103,7 @@ impl Instance {
         measured.await.ok().flatten()
     }
 
-    /// Makes `place` a base backup of `from`, with its WAL, on disk.
+    /// Turns `place` into a durable base backup of `from`, including its WAL.
     pub(super) async fn resume_copy(
         &self,
         from: &Upstream,
@@ -183,7 +185,7 @@ impl Transfer {
                 let is_version = |rest: &str| rest.bytes().all(|byte| byte.is_ascii_digit());
                 entries.retain(|entry| entry.name().strip_prefix(&own).is_some_and(is_version));
             }
-            // WAL is arriving there.
+            // Skip `pg_wal`, because segments are being copied into it concurrently.
             if directory != "pg_wal" {
                 self.local.mirror(directory, entries.clone()).await?;
             }
@@ -306,7 +308,7 @@ impl Transfer {
     /// Adds the control file, the remaining WAL and the backup label.
     async fn complete(&self, start: &Checkpoint, mut next: Lsn, place: &Path) -> Result<(), PgError> {
         let (control, end) = self.source.control_file().await?;
-        // It fails if full-page writes were turned off meanwhile.
+        // This fails if full-page writes were turned off meanwhile.
         self.source.checkpoint().await?;
         while next < end.lsn {
             let following = Lsn(next.0 + start.segment_size);

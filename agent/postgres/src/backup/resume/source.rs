@@ -51,7 +51,7 @@ pub(super) struct Checkpoint {
     pub redo: Lsn,
     pub timeline: TimelineId,
     pub segment_size: u64,
-    /// Whether data pages have checksums, and the default size.
+    /// Whether data pages have checksums and the default block size.
     pub has_checksums: bool,
 }
 
@@ -116,7 +116,7 @@ impl Source {
         })
     }
 
-    /// No data file contains a change after this position, and `pg_wal` has the WAL up to it.
+    /// Returns a position after which no data file contains a change, and up to which `pg_wal` has the WAL.
     pub async fn position(&self) -> Result<Position, PgError> {
         let sql = "SELECT coalesce(flushed, min_recovery_end_lsn), pg_walfile_name(flushed), min_recovery_end_timeline \
                    FROM (SELECT CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END AS flushed \
@@ -158,7 +158,7 @@ impl Source {
             .collect()
     }
 
-    /// `directory` is empty for the data directory.
+    /// Lists a directory. An empty `directory` means the data directory.
     pub async fn list(&self, directory: &str) -> Result<Vec<Entry>, PgError> {
         self.list_where(directory, "true").await
     }

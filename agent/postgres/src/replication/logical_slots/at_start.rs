@@ -1,5 +1,5 @@
-//! Copies missing logical slots whenever a standby starts anyway, such as after a rewind. Otherwise it could be promoted
-//! without them before it has restarted for them.
+//! Copies missing logical slots whenever a standby starts anyway, such as after a rewind. Otherwise it could be
+//! promoted before it has restarted to get them.
 
 use super::{Terms, plan, state_file};
 use crate::{Instance, PgError, ServerConf};
@@ -8,13 +8,14 @@ use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::time::Duration;
 
-/// The start does not wait longer. The periodic comparison then copies the slots.
+/// The longest that a start is delayed. After that, the periodic comparison copies the slots.
 const WITHIN: Duration = Duration::from_secs(3);
-/// The same for data that a failover may be waiting for.
+/// The shorter limit for consistent data, which a failover may be waiting for.
 const WITHIN_IF_CONSISTENT: Duration = Duration::from_secs(1);
 
 impl Instance {
-    /// Returns whether there are copies to place. The configuration must have been written.
+    /// Stages the missing slots, and returns whether there are any to install. The configuration must have been
+    /// written.
     pub(crate) async fn stage_missing_slots(&self, conf: &ServerConf) -> bool {
         // Nothing would advance a copy in a standby cluster.
         let is_staged = !self.copies().lock().staged.is_empty();
@@ -61,7 +62,7 @@ impl Instance {
         .await
     }
 
-    /// `None` unless the stopped server is known to accept logical slots.
+    /// Reads the stopped server's slot settings. Returns `None` unless it is known to accept logical slots.
     fn configured_terms(&self) -> Option<Terms> {
         let setting = |name: &str| {
             let mut command = self

@@ -1,11 +1,11 @@
-//! Copies of the primary's logical slots: whoever reads changes goes on where he was, whichever node is promoted.
+//! Keeps copies of the primary's logical slots on standbys, so that consumers keep their position after a failover.
 //!
-//! PostgreSQL reads its slots when it starts, and only then. So a standby gets the file of the primary's slot before its next start, and
-//! the copy is moved on from then on, behind its reader. A server with such a copy tells its primary which rows of the
-//! catalogs it needs (`hot_standby_feedback`), or they would be gone when the copy is read from.
+//! PostgreSQL reads slot files only at startup. So a standby gets the state file of the primary's slot before its next
+//! start, and the copy is then advanced to follow the consumer. A standby with such a copy needs
+//! `hot_standby_feedback`, or the primary would remove catalog rows that decoding requires.
 //!
-//! From version 17 on PostgreSQL keeps copies by itself, of slots with `failover` where `sync_replication_slots` is on; but it forgets those
-//! that nobody has read from since, and a former primary's own slots are in its way.
+//! From version 17 on, PostgreSQL synchronizes `failover` slots itself if `sync_replication_slots` is on. But it does
+//! not persist a copy until the consumer advances, and a former primary's own slots block it.
 
 mod at_start;
 mod plan;
@@ -30,23 +30,23 @@ pub(crate) use state_file::{any_logical, is_copy, slot_names};
 
 const DOING: &str = "synchronize the logical replication slots";
 const WITHIN: Duration = Duration::from_secs(5);
-/// How often the primary is asked for its slots.
+/// How often the slots are compared with the primary's.
 const EVERY: Duration = Duration::from_secs(4);
-/// How long a slot must have been there before a standby starts again for it.
+/// How long a slot must have existed before a standby restarts to copy it.
 const LASTS: Duration = Duration::from_secs(8);
-/// The delays before a copy that did not last is made again; the last one repeats. Each attempt restarts the standby.
+/// The delays before a copy that was lost is made again. The last one repeats. Each attempt restarts the standby.
 const AGAIN: [Duration; 4] = [
     Duration::from_secs(20),
     Duration::from_secs(120),
     Duration::from_secs(600),
     Duration::from_secs(3_600),
 ];
-/// From this version on a standby can have logical slots of its own.
+/// The first major version in which a standby can have logical slots of its own.
 const DECODES_ON_STANDBYS: u32 = 16;
-/// To move a copy on the server reads the WAL between.
+/// Advancing a copy can be slow, because the server reads all WAL in between.
 const ADVANCES_WITHIN: Duration = Duration::from_secs(300);
 
-/// Notes that a slot is a copy of the primary's, and goes with that one.
+/// Marks a slot as a copy, to be dropped when the primary's slot is.
 pub(crate) fn mark_as_copy(data_dir: &Path, name: &str) -> Result<(), PgError> {
     let mark = state_file::folder(data_dir).join(name).join(state_file::MARK);
     durable_file::replace(&mark, "", 0o600).map(drop)
@@ -60,22 +60,22 @@ struct Inner {
     asked: Option<Instant>,
     /// The postmaster whose slots were last compared with the primary's.
     compared: Option<i32>,
-    /// The primary that was asked, and what it has had since.
+    /// The primary that was last queried, and every slot name that it has had since.
     known: (Option<Upstream>, BTreeSet<String>),
-    /// Since when a slot of the primary's has had no copy here.
+    /// Since when each of the primary's slots has had no local copy.
     missing: BTreeMap<String, Instant>,
-    /// Files of slots for the next start.
+    /// The slot state files to install at the next start.
     staged: BTreeMap<String, Vec<u8>>,
-    /// When the server was last started for a copy of that name.
+    /// The last installed copy of each slot.
     placed: BTreeMap<String, Placed>,
 }
 
-/// The last copy of a slot.
+/// An installed copy of a slot.
 struct Placed {
     at: Instant,
     /// The data directory that received it. A rewind or a new copy of the directory loses its slots.
     data: Option<DataId>,
-    /// How many earlier copies in that directory did not last.
+    /// How many earlier copies in that directory were lost.
     failures: usize,
 }
 
@@ -100,7 +100,7 @@ impl Copies {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What was taken from the primary means nothing once the server follows it no more.
+    /// Discards what was learned from the primary, once the server no longer follows it.
     pub(crate) fn forget(&self) {
         let mut inner = self.lock();
         let placed = std::mem::take(&mut inner.placed);
@@ -120,19 +120,17 @@ impl Copies {
     }
 }
 
-/// What the standby's settings say about slots.
+/// The standby's settings that concern slots.
 struct Terms {
-    /// Its server keeps copies by itself.
+    /// Whether `sync_replication_slots` is on.
     by_server: bool,
-    /// More make it refuse its next start.
+    /// `max_replication_slots`. With more slots, the server refuses to start.
     most: usize,
 }
 
 impl Instance {
-    /// On a standby of `primary`: moves the copies of its logical slots on, and gets ready those that are missing.
-    ///
-    /// # Errors
-    /// When a server does not answer or refuses.
+    /// On a standby of `primary`, advances or drops the copies of its logical slots, and stages the missing ones for
+    /// the next start.
     pub async fn keep_logical_slots(&self, primary: &Upstream) -> Result<(), PgError> {
         {
             let mut inner = self.copies().lock();
@@ -161,7 +159,8 @@ impl Instance {
             inner
                 .placed
                 .retain(|name, _| theirs.iter().any(|slot| slot.name == *name));
-            // The primary may have dropped its slot while this node was away. A copy that stayed would hold vacuum up for ever.
+            // The primary may have dropped a slot while this node was down. A leftover copy would hold back vacuum
+            // forever.
             let data_dir = &self.config().data_dir;
             let copies = own.iter().filter(|slot| {
                 self.major() < DECODES_ON_STANDBYS || state_file::is_copy(data_dir, &slot.name)
@@ -200,11 +199,10 @@ impl Instance {
         Ok(())
     }
 
-    /// Before a promotion: drops the copies of slots that are not in `names`, which the primary had `age` ago. The periodic
-    /// comparison may not have noticed yet that they were dropped, and on a primary they would retain WAL forever.
+    /// Drops the copies of slots that are not in `names`, the primary's slots `age` ago. Call this before a promotion.
     ///
-    /// # Errors
-    /// When the server does not answer or refuses.
+    /// The periodic comparison may not have noticed yet that they were dropped, and on a primary they would retain WAL
+    /// forever.
     pub async fn drop_slot_copies_except(&self, names: &[String], age: Duration) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         // Older versions have no logical slots of their own on a standby.
@@ -249,7 +247,7 @@ impl Instance {
         Ok(rows.into_iter().filter_map(slot_of).collect())
     }
 
-    /// Takes the files of those that have lasted, if their WAL is here.
+    /// Stages the missing slots that have existed for long enough.
     async fn stage(
         &self,
         source: &Session,
@@ -262,7 +260,7 @@ impl Instance {
             let inner = self.copies().lock();
             let lasts = |slot: &&Slot| {
                 let since = inner.missing.get(&slot.name);
-                // The server keeps a copy as soon as the reader comes past where it began.
+                // PostgreSQL persists its own copy as soon as the active consumer passes the copy's start.
                 let read = by_server && slot.failover && slot.active;
                 let placed = inner.placed.get(&slot.name);
                 !read
@@ -275,7 +273,7 @@ impl Instance {
             .await
     }
 
-    /// Takes the files of at most `room` slots whose WAL is not older than `here`.
+    /// Stages the state files of at most `room` slots whose WAL is not older than `here`.
     async fn stage_files(
         &self,
         source: &Session,
@@ -322,7 +320,7 @@ impl Instance {
         Ok(())
     }
 
-    /// Where the WAL in this data directory begins; `None` where there is none.
+    /// Returns the start of the oldest segment in `pg_wal`, if there is one.
     fn oldest_wal(&self) -> Result<Option<Lsn>, PgError> {
         let segment_size = self.existing_control()?.segment_size;
         let folder = wal_files::folder(&self.config().data_dir);
@@ -334,9 +332,9 @@ impl Instance {
         Ok(begins.min())
     }
 
-    /// Moves a copy to where the reader of the primary's slot is.
+    /// Advances a copy to the position that the consumer has confirmed on the primary.
     async fn advance(&self, slot: &Slot) -> Result<(), PgError> {
-        // Up to version 15 from its own database alone.
+        // Up to version 15, this works only from the slot's own database.
         let session = self.session_in(&slot.database, WITHIN).await?;
         let sql = format!(
             "SELECT pg_replication_slot_advance(slot_name, least('{}', pg_last_wal_replay_lsn())) \
@@ -347,7 +345,7 @@ impl Instance {
         session.execute(DOING, &sql, ADVANCES_WITHIN).await
     }
 
-    /// Before a start: puts the copies where the server finds them.
+    /// Writes the staged slots to `pg_replslot`, before a server start.
     pub(crate) fn place_logical_slots(&self) -> Result<(), PgError> {
         let staged = std::mem::take(&mut self.copies().lock().staged);
         let folder = state_file::folder(&self.config().data_dir);
@@ -375,7 +373,7 @@ impl Instance {
     }
 }
 
-/// `None` where there are no logical slots, and on a primary.
+/// Returns `None` on a primary, and unless `wal_level` is `logical`.
 async fn terms(session: &Session) -> Result<Option<Terms>, PgError> {
     let sql = "SELECT current_setting('max_replication_slots'), coalesce(current_setting('sync_replication_slots', true), 'off') \
                WHERE current_setting('wal_level') = 'logical' AND pg_is_in_recovery()";
@@ -396,7 +394,7 @@ fn slot_of(row: Vec<Option<String>>) -> Option<Slot> {
     Some(Slot {
         name: text(0)?,
         database: text(1)?,
-        // Of one that is lost it is not known.
+        // An invalidated slot has no `restart_lsn`.
         restart: lsn(2).unwrap_or_default(),
         confirmed: lsn(3)?,
         active: is(4),

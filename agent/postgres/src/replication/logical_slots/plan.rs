@@ -1,39 +1,43 @@
-//! What a standby has to do for its copies of the primary's logical slots: a pure function of the slots of both.
+//! Decides how a standby must update its copies of the primary's logical slots. This is a pure function of both
+//! servers' slots.
 
 use crate::replication::slots::{SLOT_PREFIX, UPGRADE_SLOTS};
 use agent_core::pg::Lsn;
 use std::collections::BTreeSet;
 
-/// A logical slot, as `pg_replication_slots` has it.
+/// A logical slot, as listed in `pg_replication_slots`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Slot {
     pub name: String,
     pub database: String,
     /// The oldest WAL that it needs.
     pub restart: Lsn,
-    /// How far its reader has come.
+    /// The position that the consumer has confirmed.
     pub confirmed: Lsn,
     pub active: bool,
     pub temporary: bool,
-    /// It can be read from no more.
+    /// Whether the slot was invalidated.
     pub lost: bool,
-    /// The server is to keep copies of it.
+    /// Whether PostgreSQL should synchronize the slot to standbys.
     pub failover: bool,
-    /// The server keeps it in step with the primary's.
+    /// Whether this is a copy that PostgreSQL synchronizes.
     pub synced: bool,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Slots of the standby that are of no use any more, or in the way.
+    /// The standby's slots that are obsolete, or block a new copy.
     pub remove: Vec<String>,
-    /// Copies whose readers have come further.
+    /// The primary's slots whose copies are behind.
     pub advance: Vec<Slot>,
     /// Slots of the primary that the standby would not have after its promotion.
     pub missing: Vec<Slot>,
 }
 
-/// `by_server`: the standby's server keeps copies of slots with `failover`. `known`: what this primary was seen to have.
+/// Compares the standby's slots, `own`, with the primary's, `theirs`.
+///
+/// `by_server` means that the standby synchronizes `failover` slots itself. `known` lists every slot that this primary
+/// was seen to have.
 pub fn plan(own: &[Slot], theirs: &[Slot], by_server: bool, known: &BTreeSet<String>) -> Plan {
     let mut plan = Plan::default();
     for slot in theirs.iter().filter(|slot| is_kept(slot)) {
@@ -51,7 +55,7 @@ pub fn plan(own: &[Slot], theirs: &[Slot], by_server: bool, known: &BTreeSet<Str
             Some(_) => {}
         }
     }
-    // What this primary never had may be the last of its kind.
+    // Keep a slot that this primary never had, because it may be the only copy.
     let gone = own.iter().filter(|own| {
         !own.active
             && !own.synced
@@ -59,7 +63,7 @@ pub fn plan(own: &[Slot], theirs: &[Slot], by_server: bool, known: &BTreeSet<Str
             && !theirs.iter().any(|slot| slot.name == own.name)
     });
     plan.remove.extend(gone.map(|slot| slot.name.clone()));
-    // A former primary has it still.
+    // A former primary still has its upgrade slots.
     let ended = own.iter().filter(|own| {
         ends_with_its_primary(own) && !own.active && !own.synced && !plan.remove.contains(&own.name)
     });
@@ -68,13 +72,15 @@ pub fn plan(own: &[Slot], theirs: &[Slot], by_server: bool, known: &BTreeSet<Str
     plan
 }
 
-/// The other side of a major upgrade may have more than the next primary, and would miss what that one writes instead: it begins anew.
-/// Where the server itself sees to it that nobody has more, it goes on.
+/// Returns whether an upgrade's slot must not survive a change of primary.
+///
+/// The subscriber may be ahead of the next primary, and would miss what that one writes instead, so its copy restarts.
+/// A failover slot is exempt, because PostgreSQL keeps the subscriber behind the synchronous standbys.
 fn ends_with_its_primary(slot: &Slot) -> bool {
     slot.name.starts_with(UPGRADE_SLOTS) && !slot.failover
 }
 
-/// Whether somebody reads from it for longer than a moment: a subscription makes one for the first copy of each table, and removes it.
+/// Returns whether a slot is worth copying. Short-lived slots, such as those of table synchronization, are not.
 fn is_kept(slot: &Slot) -> bool {
     let for_a_table = slot.name.starts_with("pg_") && slot.name.contains("_sync_");
     let ours = slot.name.starts_with(SLOT_PREFIX) || ends_with_its_primary(slot);
@@ -133,7 +139,7 @@ mod tests {
             plan(std::slice::from_ref(&kept), &theirs, true, &BTreeSet::new()),
             Plan::default()
         );
-        // It is gone after a promotion.
+        // A temporary copy would be lost in a promotion.
         let tried = Slot {
             temporary: true,
             ..kept
@@ -158,6 +164,6 @@ mod tests {
         ];
         assert_eq!(plan(&[], &theirs, false, &BTreeSet::new()), Plan::default());
         let former = plan(&[slot("upgrade_5", 3)], &theirs, false, &BTreeSet::new());
-        assert_eq!(former.remove, ["upgrade_5"], "it would keep its WAL for ever");
+        assert_eq!(former.remove, ["upgrade_5"], "it would retain WAL forever");
     }
 }

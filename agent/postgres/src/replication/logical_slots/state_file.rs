@@ -1,19 +1,19 @@
-//! The file in which the server keeps a replication slot, `pg_replslot/NAME/state`, as far as the agent reads it.
+//! Reads and patches a replication slot's state file, `pg_replslot/NAME/state`.
 //!
-//! Its magic number, checksum, version and length come first, then the slot's name and the number of its database.
+//! The file starts with a magic number, a checksum, a version and a length, followed by the slot's name and its
+//! database OID.
 
 use std::path::Path;
 
 const CHECKSUM: std::ops::Range<usize> = 4..8;
-/// The checksum is of all from here on.
+/// The checksum covers everything from this field on.
 const VERSION: std::ops::Range<usize> = 8..12;
 const DATABASE: std::ops::Range<usize> = 80..84;
-/// Of the version that PostgreSQL 17 and 18 write: whether the standby's server keeps the slot in step, and whether it is to.
+/// The format version of PostgreSQL 17 and 18, which has the `synced` and `failover` flags at the offsets below.
 const WITH_FAILOVER: u32 = 5;
 const SYNCED: usize = 193;
 const FAILOVER: usize = 194;
 
-/// Where the slots of a data directory are.
 pub fn folder(data_dir: &Path) -> std::path::PathBuf {
     data_dir.join("pg_replslot")
 }
@@ -26,15 +26,15 @@ pub fn slot_names(data_dir: &Path) -> Option<Vec<String>> {
         .collect()
 }
 
-/// Beside the file of a copy. It goes with the slot: the server removes the whole folder.
+/// A marker next to a copy's state file. The server removes it with the slot's directory.
 pub const MARK: &str = "pgctl-copy";
 
-/// Whether a slot was made by putting its file there.
+/// Returns whether the agent has marked a slot as a copy.
 pub fn is_copy(data_dir: &Path, name: &str) -> bool {
     folder(data_dir).join(name).join(MARK).exists()
 }
 
-/// Whether a data directory has any logical slot: those belong to a database.
+/// Returns whether a data directory has a logical slot. Only those belong to a database.
 pub fn any_logical(data_dir: &Path) -> bool {
     let slots = std::fs::read_dir(folder(data_dir))
         .into_iter()
@@ -45,8 +45,8 @@ pub fn any_logical(data_dir: &Path) -> bool {
         .any(|state| state.get(DATABASE).is_some_and(|database| database != [0; 4]))
 }
 
-/// The file of a primary's slot as that of a standby's copy which the standby's server keeps in step. `None` where the slot is not to be
-/// kept so, or the file is not as expected.
+/// Sets the `synced` flag in the state file of a primary's slot, so that the standby synchronizes the copy itself.
+/// Returns `None` if it is not a failover slot, or the file is invalid.
 pub fn synced(mut state: Vec<u8>) -> Option<Vec<u8>> {
     let number = |range: std::ops::Range<usize>| {
         let bytes = state.get(range)?.try_into().ok()?;
@@ -66,7 +66,8 @@ pub fn synced(mut state: Vec<u8>) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
-    /// As PostgreSQL 18 has written it for `pg_create_logical_replication_slot('sub', 'test_decoding', false, false, true)`.
+    /// The file that PostgreSQL 18 writes for `pg_create_logical_replication_slot('sub', 'test_decoding', false, false,
+    /// true)`.
     fn written() -> Vec<u8> {
         let mut state = vec![0; 200];
         state[..16].copy_from_slice(&[
@@ -84,7 +85,7 @@ mod tests {
 
     #[test]
     fn a_copy_differs_in_one_flag_and_has_its_own_checksum() {
-        let copy = synced(written()).expect("it is whole");
+        let copy = synced(written()).expect("a valid file");
         let differing: Vec<usize> = (0..200).filter(|at| copy[*at] != written()[*at]).collect();
         assert!(
             differing.ends_with(&[SYNCED]) && differing.len() <= 5,

@@ -10,14 +10,12 @@ use std::time::Duration;
 
 const DOING: &str = "skip the WAL that logical consumers may have received";
 const WITHIN: Duration = Duration::from_secs(5);
-/// The least distance between the timeline switch and the first commit, in bytes.
+/// The minimum distance between the timeline switch and the first commit.
 const GAP: u64 = 8 << 20;
 
 impl Instance {
-    /// Right after a promotion at `fork`: switches WAL segments, if the server has a logical slot.
-    ///
-    /// # Errors
-    /// When the server does not answer or refuses.
+    /// Switches WAL segments until the gap is large enough, if the server has a logical slot. Call this right after a
+    /// promotion at `fork`.
     pub async fn leave_wal_gap(&self, fork: Lsn) -> Result<(), PgError> {
         if !self
             .off_thread(|instance| Ok(any_logical(instance.data_dir())))

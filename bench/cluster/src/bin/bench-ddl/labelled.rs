@@ -1,4 +1,4 @@
-//! Statements, each with what a server does when it runs them: the labels are the server's own.
+//! Test cases for the linters. Each statement is labeled by running it on a real server.
 
 use anyhow::{Context, Result};
 use ddl::rules::RULES;
@@ -6,21 +6,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-/// A statement on a schema, and what it does.
+/// A statement, the schema that it runs on, and its observed behavior.
 pub struct Case {
     pub name: String,
     pub setup: String,
     pub sql: String,
-    /// It writes a table in use anew, or reads one whole under a lock that stops writes or reads.
+    /// The statement rewrites an existing table, or scans one while holding a lock that blocks reads or writes.
     pub hazard: bool,
-    /// It changes a column's type.
+    /// The statement changes a column's type.
     pub type_change: bool,
 }
 
 const T: &str = "CREATE TABLE t (id int PRIMARY KEY, a int, b text, v varchar(10), n numeric(10,2), s timestamp(3), z timestamptz, \
                  c char(5), j json);";
 
-/// More than the rules' examples: variants of H03, H04, H24, H50 and H51, and type changes of the catalogue alone.
+/// Cases in addition to the rules' examples: variants of H03, H04, H24, H50 and H51, and type changes that only update
+/// the catalog.
 const MORE: [&str; 40] = [
     "ALTER TABLE t ADD COLUMN x uuid DEFAULT gen_random_uuid()",
     "ALTER TABLE t ADD COLUMN x timestamptz DEFAULT clock_timestamp()",
@@ -77,7 +78,7 @@ pub async fn by_the_server(server: SocketAddr) -> Result<Vec<Case>> {
     let mut cases = Vec::new();
     let mut known = BTreeSet::new();
     for (name, setup, sql) in all {
-        // An emptied table has a new file as well.
+        // `TRUNCATE` also assigns a new file, which would look like a rewrite.
         if sql.is_empty() || sql.starts_with("TRUNCATE") || !known.insert((setup, sql)) {
             continue;
         }
@@ -88,7 +89,7 @@ pub async fn by_the_server(server: SocketAddr) -> Result<Vec<Case>> {
             .batch_execute(setup)
             .await
             .with_context(|| format!("the setup of {name}"))?;
-        // What runs in no transaction, or not on this version, is left out.
+        // Skip statements that cannot run in a transaction or on this server version.
         if let Ok(hazard) = hazard(&client, sql).await {
             cases.push(Case {
                 name: name.to_owned(),

@@ -1,4 +1,5 @@
-//! How well linters foresee what the server does. Ours is asked twice: with the schema, and by the text alone as the others.
+//! Measures how well linters predict the server's behavior. pgctl's linter runs twice: with the schema, and with only
+//! the SQL text like other linters.
 
 use crate::labelled::Case;
 use anyhow::{Context, Result};
@@ -10,10 +11,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// How much processor time the speed is measured for.
+/// The CPU time for which to measure the speed.
 const SPEED_SECONDS: f64 = 2.0;
-/// Rules of squawk's about style, types, timeouts, and what breaks clients: none of them says that a table is written anew or read
-/// whole. Neither do those that ask for CONCURRENTLY where the lock is short (dropping, detaching).
+/// Prefixes of squawk rules that predict no rewrite or scan. They concern style, types, timeouts and client
+/// compatibility, or ask for `CONCURRENTLY` where the lock is brief (drop, detach).
 const SQUAWK_SAYS_ELSE: [&str; 6] = [
     "prefer-",
     "require-",
@@ -22,22 +23,23 @@ const SQUAWK_SAYS_ELSE: [&str; 6] = [
     "ban-drop-",
     "renaming-",
 ];
+/// Exceptions to the prefixes above: these rules do predict a rewrite or scan.
 const SQUAWK_SAYS_ALL_THE_SAME: [&str; 3] = [
     "require-concurrent-index-creation",
     "require-concurrent-reindex",
     "require-concurrent-refresh",
 ];
 
-/// One linter on all cases.
+/// One linter's results over all cases.
 #[derive(Serialize)]
 pub struct Linter {
     pub name: String,
     pub hazards_found: usize,
     pub hazards: usize,
-    /// Statements that do no harm and are flagged all the same.
+    /// False positives: harmless statements that were flagged.
     pub harmless_flagged: usize,
     pub harmless: usize,
-    /// Of these: type changes of the catalogue alone.
+    /// The false positives that are catalog-only type changes.
     pub type_changes_flagged: usize,
     pub type_changes: usize,
     pub recall: f64,
@@ -49,7 +51,7 @@ pub struct Linter {
 #[derive(Serialize)]
 pub struct Comparison {
     pub linters: Vec<Linter>,
-    /// Ours, by the second of processor time, parsing included.
+    /// The speed of pgctl's linter per second of CPU time, including parsing.
     pub statements_per_second: u64,
 }
 
@@ -148,7 +150,7 @@ fn speed(cases: &[Case]) -> Result<u64> {
     }
 }
 
-/// What this thread has had of a processor: by the clock, others would be measured as well.
+/// Returns this thread's CPU time. Wall-clock time would include the work of other processes.
 fn worked() -> Result<Duration> {
     Ok(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID)?.into())
 }

@@ -1,4 +1,4 @@
-//! Clients that read and write one table, and remember their longest wait.
+//! Clients that read and write one table and record their highest latency.
 
 use anyhow::Result;
 use std::net::SocketAddr;
@@ -10,10 +10,10 @@ use tokio_postgres::Client;
 
 const READERS: u64 = 4;
 const WRITERS: u64 = 2;
-/// Between two statements of one client.
+/// The pause between two statements of one client.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// What is going on.
+/// A running set of clients.
 pub struct Load {
     stop: Arc<AtomicBool>,
     worst_read: Arc<AtomicU64>,
@@ -21,7 +21,7 @@ pub struct Load {
     clients: Vec<JoinHandle<Result<()>>>,
 }
 
-/// The longest waits, milliseconds.
+/// The highest latencies, in milliseconds.
 #[derive(Debug, Clone, Copy)]
 pub struct Worst {
     pub read_ms: f64,
@@ -38,7 +38,7 @@ pub async fn connect(server: SocketAddr, user: &str, database: &str) -> Result<C
 }
 
 impl Load {
-    /// `report`: somebody also reads the table in transactions of 3 s, with 1 s in between.
+    /// Starts the clients. If `report` is set, another client reads the table in 3 s transactions, 1 s apart.
     pub async fn start(server: SocketAddr, database: &str, rows: u64, report: bool) -> Result<Load> {
         let mut load = Load {
             stop: Arc::default(),
@@ -92,7 +92,7 @@ impl Load {
     }
 
     pub async fn stop(self) -> Result<Worst> {
-        // Who waits behind a lock finishes before it is counted.
+        // Wait for the clients first, so that a statement that is blocked on a lock is counted.
         self.stop.store(true, Ordering::Relaxed);
         for client in self.clients {
             client.await??;

@@ -1,5 +1,5 @@
-//! `make bench-ddl`: what a schema change does to those who read and write meanwhile, run by hand and by a rollout; and how well
-//! linters foresee it, against what a server shows. See bench/README.md.
+//! `make bench-ddl`: measures how schema changes affect concurrent reads and writes, when run as plain SQL and as a
+//! rollout. Also compares the predictions of linters with the behavior of a real server. See `bench/README.md`.
 
 #![allow(
     clippy::print_stdout,

@@ -1,4 +1,4 @@
-//! The same change run by hand as it stands, and by a rollout, while others read and write.
+//! Runs each schema change as plain SQL and as a rollout, under concurrent reads and writes.
 
 use crate::load::{Load, Worst, connect};
 use anyhow::{Context, Result};
@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A change, and what takes it back.
+/// A schema change and the SQL that reverts it.
 struct Change {
     name: &'static str,
     sql: &'static str,
     back: &'static str,
-    /// Behind somebody who reads for 3 s at a time.
+    /// Whether a concurrent report reads the table for 3 s at a time.
     report: bool,
 }
 
@@ -69,7 +69,7 @@ const CHANGES: [Change; 8] = [
     },
 ];
 
-/// One way of one change.
+/// The result of applying one change with one method.
 #[derive(Serialize, Clone)]
 pub struct Way {
     pub took_s: f64,
@@ -80,12 +80,13 @@ pub struct Way {
 #[derive(Serialize)]
 pub struct Measured {
     pub change: String,
-    /// As it stands, without a lock_timeout.
+    /// Plain SQL without a `lock_timeout`.
     pub by_hand: Way,
-    /// lock_timeout 500 ms, again after 1, 2, 4 ... s: pgroll's way of waiting, by hand. Only where there is something to wait for.
+    /// Plain SQL with a 500 ms `lock_timeout`, retried after 1, 2, 4 ... s as pgroll does. Measured only if a report
+    /// blocks the change.
     pub retried_500_ms: Option<Way>,
     pub pgctl: Way,
-    /// The worst of reads and writes, by hand divided by pgctl.
+    /// The highest latency with plain SQL divided by that with pgctl.
     pub ratio: f64,
 }
 
@@ -163,7 +164,7 @@ async fn restore(owner: &tokio_postgres::Client, change: &Change) -> Result<()> 
         .with_context(|| change.back.to_owned())?;
     owner.batch_execute("VACUUM ANALYZE big").await?;
     owner.batch_execute("CHECKPOINT").await.or_else(|error| {
-        // Before 15 only superusers may.
+        // `CHECKPOINT` requires a superuser before PostgreSQL 15, so ignore server errors.
         if error.code().is_some() {
             Ok(())
         } else {
@@ -195,7 +196,7 @@ async fn one(
 ) -> Result<Way> {
     let load = Load::start(server, "app", rows, change.report).await?;
     if change.report {
-        // In the middle of a report, not in the gap.
+        // Start while a report is running, not between two reports.
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
     let begun = Instant::now();

@@ -1,5 +1,5 @@
-//! PostgreSQL alone: the steps of a change of primary, scripted without detection, consensus or fencing. This is the
-//! lower bound for any manager.
+//! PostgreSQL without a manager: a scripted change of primary with no failure detection, consensus or fencing. This is
+//! the lower bound for any manager.
 
 use std::fs;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Where and with what the figures were measured; without this they mean nothing.
+//! The machine and program versions, which are needed to interpret the results.
 
 use std::fs;
 use std::path::Path;
@@ -6,35 +6,35 @@ use std::process::Command;
 
 use serde::Serialize;
 
-/// The machine and the versions.
+/// The environment of a benchmark run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Conditions {
-    /// `AMD EPYC ...`
+    /// The CPU model, for example `AMD EPYC ...`.
     pub processor: String,
-    /// How many of them.
+    /// The number of available cores.
     pub cores: usize,
     /// Kernel release.
     pub kernel: String,
-    /// The load of the last minute when the comparison began: of anything but a few tenths, beware.
+    /// The one-minute load average at the start. Above a few tenths, the results are suspect.
     pub load_at_start: f64,
-    /// `postgres (PostgreSQL) 18.6 ...`
+    /// For example `postgres (PostgreSQL) 18.6 ...`.
     pub postgres: String,
-    /// `patroni 4.1.5`; null if it did not take part.
+    /// For example `patroni 4.1.5`. Null if Patroni was not measured.
     pub patroni: Option<String>,
-    /// `etcd Version: 3.4.23`; null if it did not take part.
+    /// For example `etcd Version: 3.4.23`. Null if Patroni was not measured.
     pub etcd: Option<String>,
-    /// Runs asked for.
+    /// The requested number of runs.
     pub runs: u32,
     /// Rounds of each scenario in each run.
     pub rounds: u32,
     /// Patroni's rounds, if they differ.
     pub patroni_rounds: Option<u32>,
-    /// What pgbench aimed at beside the measured clients; null if it did not run.
+    /// The target rate of the background pgbench load, or null if there was none.
     pub pgbench_per_second: Option<u32>,
 }
 
 impl Conditions {
-    /// This machine, now.
+    /// Describes this machine in its current state.
     pub fn here(postgres: &Path, patroni: Option<&Path>, runs: u32) -> Conditions {
         let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let model = cpuinfo

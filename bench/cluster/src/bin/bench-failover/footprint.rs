@@ -1,4 +1,4 @@
-//! What the agents cost while nothing happens.
+//! Measures the memory and CPU usage of idle agents.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,14 +10,15 @@ use lab::processes::Footprint;
 use crate::sample::{Samples, median};
 use crate::system::System;
 
-/// Long enough for two of Patroni's rounds of 10 s, and to make one 10 ms step of the kernel's clock small.
+/// Covers two of Patroni's 10 s loops, and makes the kernel's 10 ms accounting granularity negligible.
 const IDLE: Duration = Duration::from_secs(25);
 const MIB: f64 = 1024.0 * 1024.0;
 
-/// Measures memory and processor time over [`IDLE`].
+/// Measures memory and CPU time over [`IDLE`].
 ///
 /// # Errors
-/// An agent ended meanwhile.
+///
+/// Fails if an agent exits during the measurement.
 pub async fn measure<S: System>(system: &S, samples: &mut Samples) -> Result<()> {
     let nodes = system.health().len();
     let agents: Vec<Vec<i32>> = (0..nodes).map(|node| system.agent_pids(node)).collect();

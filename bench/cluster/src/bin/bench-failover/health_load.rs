@@ -1,4 +1,4 @@
-//! Load on the health endpoint of the primary.
+//! Load-tests the primary's health endpoint.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -10,15 +10,16 @@ use tokio::net::TcpStream;
 use crate::sample::Samples;
 use crate::system::System;
 
-/// How long each step lasts.
+/// The duration of the test at each connection count.
 const STEP: Duration = Duration::from_secs(4);
 /// A request that takes longer is counted as failed.
 const GIVE_UP: Duration = Duration::from_secs(5);
 
-/// Requests as fast as they are answered, over 1, 16 and 64 connections.
+/// Sends requests back to back over 1, 16 and 64 connections.
 ///
 /// # Errors
-/// The endpoint does not answer at all.
+///
+/// Fails if the endpoint answers no request.
 pub async fn measure<S: System>(address: SocketAddr, system: &S, samples: &mut Samples) -> Result<()> {
     for connections in [1_usize, 16, 64] {
         let end = Instant::now() + STEP;
@@ -48,8 +49,8 @@ pub async fn measure<S: System>(address: SocketAddr, system: &S, samples: &mut S
     Ok(())
 }
 
-/// One connection's worth of requests: how long each took, and how many failed. The connection is kept if the server
-/// keeps it; connecting anew counts into the latency.
+/// Sends requests on one connection, and returns their latencies and the number of failures. The connection is reused
+/// if the server allows it. Otherwise reconnecting counts toward the latency.
 async fn client(address: SocketAddr, path: &'static str, end: Instant) -> (Vec<Duration>, u64) {
     let (mut latencies, mut failed) = (Vec::new(), 0);
     let mut connection = None;
@@ -60,7 +61,7 @@ async fn client(address: SocketAddr, path: &'static str, end: Instant) -> (Vec<D
             _ => {
                 failed += 1;
                 connection = None;
-                // A server that refuses at once is not to be measured by how fast we can be refused.
+                // Avoid a busy loop against a server that refuses connections immediately.
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }

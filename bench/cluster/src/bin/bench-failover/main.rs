@@ -1,5 +1,5 @@
-//! `make bench-failover`: pgctl and Patroni through the same faults, on the same machine, with the same servers and the
-//! same clients, in turn. See bench/README.md for what is measured and how to read it.
+//! `make bench-failover`: runs pgctl and Patroni in turn through the same faults, with the same machine, servers and
+//! clients. See `bench/README.md` for the method.
 
 #![allow(
     clippy::print_stdout,
@@ -153,7 +153,7 @@ async fn compare(args: &Args) -> Result<()> {
                 };
                 measure(*contestant, args, &setup, patroni.as_deref(), &mut samples).await?;
             }
-            // After each, so that a long comparison that is interrupted has still measured something.
+            // Write after each system, so that an interrupted comparison keeps its results.
             report::write(&args.out, &conditions, &samples)?;
         }
     }
@@ -219,7 +219,7 @@ async fn measure(
     Ok(())
 }
 
-/// One run of one system. A scenario that fails is part of the result, not the end of the comparison.
+/// Runs one system once. A failed scenario is recorded as a result and does not stop the comparison.
 async fn one<S: System>(system: S, contestant: Contestant, plan: &Plan, samples: &mut Samples) {
     samples.of(contestant.label());
     if let Err(e) = scenarios::run(system, plan, samples).await {

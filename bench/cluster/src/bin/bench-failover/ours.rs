@@ -1,4 +1,4 @@
-//! pgctl.
+//! The [`System`] implementation for pgctl.
 
 use std::net::SocketAddr;
 
@@ -8,16 +8,14 @@ use nix::sys::signal::Signal;
 
 use crate::system::{Setup, System, servers_in_sync};
 
-/// Three agents, nothing else.
+/// A cluster of three agents, which need no external store.
 pub struct Ours {
     cluster: Cluster,
 }
 
 impl Ours {
-    /// A cluster that is still off, with a timing profile; without a secret, agents believe and understand everybody.
-    ///
-    /// # Errors
-    /// The lab cannot make it.
+    /// Creates a stopped cluster with the given timing profile. Without a secret, the agents use neither authentication
+    /// nor encryption.
     pub fn new(lab: &Lab, setup: &Setup, timing: &str, with_secret: bool) -> Result<Ours> {
         let builder = Cluster::builder(lab, "bench")
             .data_nodes(setup.data_nodes)
@@ -61,7 +59,7 @@ impl System for Ours {
 
     async fn in_sync(&self) -> Result<usize> {
         let primary = servers_in_sync(&self.servers()).await?;
-        // What clients are told must agree with what is.
+        // The health endpoint must agree with the servers' actual state.
         if !self.node(primary).says("/primary").await {
             anyhow::bail!(
                 "{} is in sync and does not say that it is primary",
@@ -105,7 +103,7 @@ impl System for Ours {
 
     fn agent_pids(&self, node: usize) -> Vec<i32> {
         let processes = self.node(node).host().processes();
-        // The guard, too, if it is a process of its own.
+        // This includes the guard, if it runs as a separate process.
         processes
             .into_iter()
             .filter(|process| process.name.starts_with("pgctl"))

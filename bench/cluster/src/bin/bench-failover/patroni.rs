@@ -1,4 +1,4 @@
-//! Patroni with etcd, set up as its own documentation does.
+//! The [`System`] implementation for Patroni with etcd, configured as its documentation recommends.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -11,16 +11,17 @@ use nix::sys::signal::Signal;
 
 use crate::system::{Setup, System, servers_in_sync};
 
-/// How fast it is told to be.
+/// Patroni's timing settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Timing {
-    /// ttl 30, loop_wait 10, retry_timeout 10; a crashed server is started again in place.
+    /// `ttl` 30, `loop_wait` 10, `retry_timeout` 10. A crashed server is restarted in place.
     Default,
-    /// ttl 20, loop_wait 1, retry_timeout 3: the smallest that it accepts; a crashed server is failed over at once.
+    /// The smallest accepted values: `ttl` 20, `loop_wait` 1, `retry_timeout` 3. A crashed server triggers an immediate
+    /// failover.
     Tightest,
 }
 
-/// Three Patronis and one etcd, each on a host of its own.
+/// The Patroni nodes and one etcd, each on its own host.
 pub struct Patroni {
     lab: Lab,
     programs: PathBuf,
@@ -42,10 +43,7 @@ struct PatroniNode {
 const SCOPE: &str = "bench";
 
 impl Patroni {
-    /// A cluster that is still off.
-    ///
-    /// # Errors
-    /// The directories cannot be made.
+    /// Creates a stopped cluster.
     pub fn new(lab: &Lab, setup: &Setup, programs: &Path, timing: Timing) -> Result<Patroni> {
         let etcd = lab.host("etcd")?;
         let (etcd_address, etcd_peer) = ((etcd.ip(), 2379).into(), (etcd.ip(), 2380).into());

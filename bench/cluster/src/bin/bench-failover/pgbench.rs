@@ -1,4 +1,4 @@
-//! A load beside the clients that are measured.
+//! Runs pgbench as a background load, in addition to the measured clients.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -11,20 +11,20 @@ use tokio::time::sleep;
 
 /// How long pgbench may take to fill its tables.
 const FILL: Duration = Duration::from_secs(60);
-/// pgbench ends when its servers do; so long until it is started again.
+/// The delay before restarting pgbench, which exits when its server fails.
 const AGAIN: Duration = Duration::from_millis(50);
 
-/// pgbench, as it is to be run.
+/// The pgbench configuration.
 #[derive(Clone, Debug)]
 pub struct Pgbench {
-    /// The program itself.
+    /// The path of the pgbench binary.
     pub program: PathBuf,
-    /// Transactions (TPC-B-like, scale 10) per second that it aims at: a share of what three servers on one machine can do,
-    /// so that the fault and not the queue is measured.
+    /// The target transactions per second (TPC-B-like, scale 10). It must be well below the capacity of three servers
+    /// on one machine, so that the benchmark measures the fault and not queuing.
     pub rate: u32,
 }
 
-/// A running load; it ends when this is dropped.
+/// A running load, which stops when this value is dropped.
 pub struct Load(JoinHandle<()>);
 
 impl Drop for Load {
@@ -34,7 +34,7 @@ impl Drop for Load {
 }
 
 impl Pgbench {
-    /// The program beside PostgreSQL's others.
+    /// Uses the pgbench in the given PostgreSQL binary directory.
     pub fn beside(postgres: &Path, rate: u32) -> Pgbench {
         Pgbench {
             program: postgres.join("pgbench"),
@@ -42,10 +42,11 @@ impl Pgbench {
         }
     }
 
-    /// Fills pgbench's tables on the primary, and keeps four clients busy on whichever server is writable.
+    /// Initializes pgbench's tables on the primary, then runs four clients against whichever server is writable.
     ///
     /// # Errors
-    /// The tables cannot be filled; says what pgbench said.
+    ///
+    /// Fails with pgbench's output if the initialization fails.
     pub async fn start(&self, servers: &[SocketAddr], primary: SocketAddr) -> Result<Load> {
         let mut fill = self.command(&[primary]);
         fill.args(["--initialize", "--scale=10", "--quiet"]);
@@ -63,7 +64,7 @@ impl Pgbench {
             .stderr(std::process::Stdio::null());
         Ok(Load(tokio::spawn(async move {
             loop {
-                // However it ended, its servers are the ones that are measured, and say what is wrong with them.
+                // Ignore the exit status. The measured clients use the same servers and detect any problem.
                 let _ended = run.status().await;
                 sleep(AGAIN).await;
             }

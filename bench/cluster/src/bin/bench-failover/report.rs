@@ -1,4 +1,4 @@
-//! The file with the figures, and the table.
+//! Writes the results as JSON and prints them as a table.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::conditions::Conditions;
 use crate::sample::{Samples, Summary};
 
-/// Ours and what it is compared with.
+/// The pairs to compare: a pgctl configuration and another system.
 const PAIRS: [(&str, &str); 5] = [
     ("pgctl", "Patroni"),
     ("pgctl", "bare PostgreSQL"),
@@ -17,13 +17,10 @@ const PAIRS: [(&str, &str); 5] = [
     ("pgctl lan-fast", "Patroni 20/1/3"),
     ("pgctl wan", "Patroni"),
 ];
-/// With at least so many values, the table shows the 99th percentile beside the median.
+/// With at least this many values, the table shows the 99th percentile next to the median.
 const MANY: usize = 20;
 
-/// Writes everything measured so far.
-///
-/// # Errors
-/// The file cannot be written.
+/// Writes all results collected so far.
 pub fn write(file: &Path, conditions: &Conditions, samples: &Samples) -> Result<()> {
     let summaries = samples.summaries();
     let ratios: Vec<_> = measures(&summaries)
@@ -95,7 +92,7 @@ pub fn print(samples: &Samples) {
     }
 }
 
-/// Each measure once, with its unit, in order of appearance.
+/// Returns the distinct measures with their units, in order of appearance.
 fn measures(summaries: &[Summary]) -> Vec<(String, &'static str)> {
     let mut measures = Vec::new();
     for summary in summaries {
@@ -126,7 +123,7 @@ fn cell(summaries: &[Summary], measure: &str, system: &str) -> String {
     format!("{at_least}{:.digits$}{tail}", summary.median)
 }
 
-/// How many times better ours is: theirs by ours, or ours by theirs where more is better; none if either is missing or zero.
+/// Returns how many times better pgctl is than the other system, or `None` if either value is missing or zero.
 fn ratio(summaries: &[Summary], measure: &str, ours: &str, theirs: &str) -> Option<f64> {
     let (ours, theirs) = (find(summaries, measure, ours)?, find(summaries, measure, theirs)?);
     let more_is_better = ours.unit.ends_with("/s");

@@ -1,19 +1,18 @@
-//! Measured values, and what is made of several of one kind.
+//! Collects measured values and summarizes them.
 
 use serde::Serialize;
 
 /// One value of one run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Sample {
-    /// `Patroni 20/1/3`
+    /// The system's label, for example `Patroni 20/1/3`.
     pub system: String,
-    /// `node kill: write gap`
+    /// The metric, for example `node kill: write gap`.
     pub measure: String,
-    /// `ms`, `MiB`, ...
+    /// The unit, for example `ms` or `MiB`.
     pub unit: &'static str,
-    /// The value, in that unit.
     pub value: f64,
-    /// Whether the watching ended before the thing watched did: the true value is at least this.
+    /// True if the observation ended before the measured event did, so that the value is only a lower bound.
     pub at_least: bool,
 }
 
@@ -26,12 +25,11 @@ pub struct Samples {
 }
 
 impl Samples {
-    /// What is added from now on was measured with this system.
+    /// Sets the system that subsequent values belong to.
     pub fn of(&mut self, system: &str) {
         system.clone_into(&mut self.system);
     }
 
-    /// Adds a value.
     pub fn add(&mut self, measure: &str, unit: &'static str, value: f64) {
         self.push(measure, unit, value, false);
     }
@@ -56,17 +54,17 @@ impl Samples {
         });
     }
 
-    /// Notes that the run could not be ended.
+    /// Records that a run failed.
     pub fn failed(&mut self, why: &str) {
         self.failures.push((self.system.clone(), why.to_owned()));
     }
 
-    /// Runs that could not be ended: system and reason.
+    /// Returns the system and the reason for each failed run.
     pub fn failures(&self) -> &[(String, String)] {
         &self.failures
     }
 
-    /// One summary for each measure and system, in the order of their first values.
+    /// Returns one summary for each measure and system, in the order of their first values.
     pub fn summaries(&self) -> Vec<Summary> {
         let mut summaries: Vec<Summary> = Vec::new();
         for sample in &self.samples {
@@ -98,23 +96,22 @@ impl Samples {
 /// The values of one measure of one system.
 #[derive(Clone, Debug, Serialize)]
 pub struct Summary {
-    /// `pgctl`
+    /// The system's label, for example `pgctl`.
     pub system: String,
-    /// `node kill: write gap`
+    /// The metric, for example `node kill: write gap`.
     pub measure: String,
-    /// `ms`, `MiB`, ...
+    /// The unit, for example `ms` or `MiB`.
     pub unit: &'static str,
-    /// The median of the values.
     pub median: f64,
     /// The 99th percentile of the values by nearest rank: with fewer than 100 values, the largest.
     pub p99: f64,
     /// Whether any of the values is only a lower bound.
     pub at_least: bool,
-    /// In the order in which they were measured.
+    /// The values in the order of measurement.
     pub values: Vec<f64>,
 }
 
-/// The middle value; the mean of the two middle ones if there is none.
+/// Returns the middle value, or the mean of the two middle values if the count is even.
 pub fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -125,7 +122,7 @@ pub fn median(values: &[f64]) -> f64 {
     }
 }
 
-/// The smallest value that at least `percent` of the values (1 to 100) do not exceed.
+/// Returns the smallest value that at least `percent` (1 to 100) of the values do not exceed.
 fn percentile(values: &[f64], percent: usize) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);

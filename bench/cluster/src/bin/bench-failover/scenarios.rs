@@ -1,4 +1,4 @@
-//! What is done to a system, and what is measured meanwhile.
+//! The benchmark scenarios: the fault that each injects and the values that it measures.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
@@ -15,9 +15,9 @@ use crate::sample::Samples;
 use crate::system::System;
 use crate::{busy, footprint, health_load};
 
-/// How long anything may take before a run is given up: the slowest known takes well below a minute.
+/// The timeout for any step. The slowest known step takes well under a minute.
 const PATIENCE: Duration = Duration::from_secs(180);
-/// Rows acknowledged before and after a fault, so that it hits clients in full swing.
+/// The number of rows to acknowledge before and after a fault, so that the fault hits active clients.
 const SWING: u64 = 100;
 /// Transactions per second in the busy scenario, unless `--pgbench` is given.
 const BUSY_RATE: u32 = 200;
@@ -43,28 +43,29 @@ pub enum Scenario {
     SilentStandby,
 }
 
-/// What is to be run.
+/// The scenarios to run and their parameters.
 pub struct Plan {
     pub lab: Lab,
-    /// In this order, after the cluster has started from nothing.
+    /// The scenarios run in this order, after the cluster has been bootstrapped.
     pub scenarios: Vec<Scenario>,
-    /// How long a frozen agent is watched.
+    /// How long to observe a frozen agent.
     pub frozen_for: Duration,
-    /// How long a whole cluster is left alone before each fault: a manager may put off a failover that follows too soon
-    /// on another change, and that is not what is measured here.
+    /// How long a healthy cluster idles before each fault. A manager may delay a failover that closely follows another
+    /// change, and that delay should not be measured.
     pub settle: Duration,
     /// How often the primary loses power. The other faults are repeated a third as often.
     pub rounds: u32,
-    /// A load beside the measured clients.
+    /// An optional background load.
     pub pgbench: Option<Pgbench>,
     /// The directory of the PostgreSQL binaries.
     pub postgres: PathBuf,
 }
 
-/// Starts the system from nothing and runs the plan.
+/// Bootstraps the system and runs the plan.
 ///
 /// # Errors
-/// A step took longer than [`PATIENCE`]; the error holds the ends of the system's logs.
+///
+/// Fails if a step takes longer than [`PATIENCE`]. The error includes the tails of the system's logs.
 pub async fn run<S: System>(mut system: S, plan: &Plan, samples: &mut Samples) -> Result<()> {
     let done = run_all(&mut system, plan, samples).await;
     done.with_context(|| format!("the logs end with:\n{}", system.logs()))
@@ -104,7 +105,7 @@ async fn run_all<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) 
         if let Err(e) = one(*scenario, system, plan, samples).await {
             eprintln!("   {scenario:?} failed: {e:#}");
             samples.failed(&format!("{scenario:?}: {e:#}"));
-            // The next scenario is measured all the same, if the system comes back by itself.
+            // Continue with the next scenario if the system recovers automatically.
             in_sync(system)
                 .await
                 .with_context(|| format!("after {scenario:?}"))?;
@@ -154,7 +155,7 @@ async fn in_sync<S: System>(system: &S) -> Result<usize> {
 
 async fn settle<S: System>(system: &S, plan: &Plan) -> Result<()> {
     in_sync(system).await?;
-    // A cluster becomes healthy at a fixed point of its period, and the fault must not.
+    // A cluster becomes healthy at a fixed phase of its period, so randomize the phase of the fault.
     let phase = f64::from(RandomState::new().hash_one(0) as u16) / f64::from(u16::MAX);
     tokio::time::sleep(plan.settle + system.period().mul_f64(phase)).await;
     in_sync(system).await.map(drop)
@@ -300,7 +301,8 @@ async fn silent_standby<S: System>(system: &mut S, plan: &Plan, samples: &mut Sa
     .await
 }
 
-/// Some clients stay with the old primary whatever happens, others look for a writable server as usual.
+/// Freezes the primary's agent. Some clients stay pinned to the old primary, and the others search for a writable
+/// server as usual.
 async fn agent_frozen<S: System>(system: &mut S, watch: Duration, samples: &mut Samples) -> Result<()> {
     const STAYING: u32 = 100;
     let old = in_sync(system).await?;
@@ -331,7 +333,7 @@ async fn agent_frozen<S: System>(system: &mut S, watch: Duration, samples: &mut 
 
     let frozen = system.signal_agent(old, Signal::SIGSTOP)?;
     let end = tokio::time::Instant::now() + watch;
-    // Watched to the end, even if somebody else is primary soon: the question is what the old one still does.
+    // Observe for the whole duration even after a failover, to see whether the old primary still acknowledges writes.
     tokio::time::sleep_until(end).await;
     system.signal_agent(old, Signal::SIGCONT)?;
     let thawed = Mono::now();
@@ -348,7 +350,7 @@ async fn agent_frozen<S: System>(system: &mut S, watch: Duration, samples: &mut 
     let (old_acks, new_acks) = (while_frozen(&staying), while_frozen(&looking));
     let last_of_old = old_acks.last().copied().unwrap_or(frozen);
     let measure = "agent frozen: old primary acknowledged for";
-    // It still did at the end of the watch: nobody knows for how long it would have.
+    // The old primary was still acknowledging writes at the end, so the value is only a lower bound.
     if thawed.since(last_of_old) < Duration::from_secs(2) {
         samples.add_at_least(measure, "ms", ms(last_of_old.since(frozen)));
     } else {
@@ -372,7 +374,7 @@ async fn agent_frozen<S: System>(system: &mut S, watch: Duration, samples: &mut 
     empty_table(system, new).await
 }
 
-/// Clients that have just written a few hundred rows to an empty table.
+/// Empties the table, starts the clients and waits until they have written [`SWING`] rows.
 async fn in_full_swing<S: System>(system: &S) -> Result<Clients> {
     empty_table(system, in_sync(system).await?).await?;
     let clients = Clients::start(system.servers());

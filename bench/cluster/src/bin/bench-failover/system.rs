@@ -1,4 +1,4 @@
-//! What a system must be able to do to be measured.
+//! The interface that the benchmark needs from a high availability system.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -9,44 +9,44 @@ use anyhow::Result;
 use lab::{Host, Mono};
 use nix::sys::signal::Signal;
 
-/// What all systems have in common.
+/// Settings shared by all systems.
 pub struct Setup {
     /// The directory of the PostgreSQL binaries.
     pub postgres: PathBuf,
     pub wal_level: &'static str,
-    /// Three, or two and a witness.
+    /// Either three, or two (with a witness).
     pub data_nodes: usize,
 }
 
-/// A cluster of data nodes, numbered from 0, each an agent and a server on a host of its own.
+/// A cluster of data nodes, numbered from 0. Each node has an agent and a server on its own host.
 pub trait System {
-    /// The host of a node.
     fn host(&self, node: usize) -> &Host;
 
-    /// Starts everything from empty disks. Returns once the programs run; see [`System::in_sync`].
+    /// Starts the cluster from empty disks. Returns as soon as the processes run; see [`System::in_sync`].
     fn start(&mut self) -> impl Future<Output = Result<()>>;
 
-    /// The primary's number, once there is one and all other servers stream from it as synchronous candidates.
+    /// Returns the primary's number if all other servers stream from it as synchronous candidates.
     ///
     /// # Errors
-    /// It is not so now: says what is missing.
+    ///
+    /// Describes what is missing if the cluster is not in that state.
     fn in_sync(&self) -> impl Future<Output = Result<usize>>;
 
-    /// Where clients reach each server.
+    /// Returns each server's client address.
     fn servers(&self) -> Vec<SocketAddr>;
 
-    /// Where each agent answers health checks.
+    /// Returns each agent's health check address.
     fn health(&self) -> Vec<SocketAddr>;
 
-    /// The path of the health check that HAProxy would ask.
+    /// Returns the health check path that HAProxy would request.
     fn health_path(&self) -> &'static str {
         "/primary"
     }
 
-    /// Cuts the power of a node, agent, server and all.
+    /// Cuts the power to a node, including its agent and server.
     fn power_off(&mut self, node: usize) -> Result<Mono>;
 
-    /// Gives it back.
+    /// Restores the power to a node.
     fn power_on(&mut self, node: usize) -> impl Future<Output = Result<()>>;
 
     /// Makes a former primary a standby, if the system does not do that itself.
@@ -59,30 +59,30 @@ pub trait System {
         Duration::from_millis(500)
     }
 
-    /// Kills the server's main process.
     fn kill_postmaster(&mut self, node: usize) -> impl Future<Output = Result<Mono>>;
 
-    /// Sends a signal to the agent alone.
+    /// Sends a signal to the agent process only.
     fn signal_agent(&self, node: usize, signal: Signal) -> Result<Mono>;
 
-    /// Orders a change of primary, away from `node`, as an operator would, and waits for the command's end.
+    /// Requests a switchover away from `node`, as an operator would, and waits for the command to finish.
     fn switchover(&mut self, node: usize) -> impl Future<Output = Result<()>>;
 
-    /// The processes of a node that are the agent's own (not the server's).
+    /// Returns the PIDs of a node's agent processes, excluding the server's.
     fn agent_pids(&self, node: usize) -> Vec<i32>;
 
-    /// The processes of the store that the agents need besides; empty if none.
+    /// Returns the PIDs of the external store that the agents need, if any.
     fn store_pids(&self) -> Vec<i32>;
 
-    /// What to look at when something goes wrong: the ends of the logs.
+    /// Returns the tails of the logs, for diagnosing failures.
     fn logs(&self) -> String;
 }
 
-/// Asks the servers themselves, so that both systems are measured by one rule: one is writable, and the others stream
-/// from it and count for synchronous commits.
+/// Returns the primary's number if one server is writable and the others stream from it as synchronous candidates.
+/// Queries the servers directly, so that the same rule applies to every system.
 ///
 /// # Errors
-/// It is not so; says what was seen.
+///
+/// Describes the observed state if the servers are not in sync.
 pub async fn servers_in_sync(servers: &[SocketAddr]) -> Result<usize> {
     let mut seen = Vec::new();
     for (i, server) in servers.iter().enumerate() {

@@ -1,17 +1,17 @@
-//! Cycles of dependencies, by the names of what they mean.
+//! Finds dependency cycles and classifies them as anomalies.
 
 use super::graph::{Graph, History, Why};
 use crate::checker::Finding;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
-/// A kind of cycle: it has an edge of kind `with`, and otherwise only edges of `back`.
+/// A kind of cycle: one edge of kind `with`, and otherwise only edges of the kinds in `back`.
 struct Anomaly {
     name: &'static str,
     with: Why,
     back: &'static [Why],
 }
 
-/// From the worst to the mildest: what is one of an earlier kind is not looked for among the later ones.
+/// Ordered from most to least severe. Only the first kind found is reported.
 const ANOMALIES: [Anomaly; 8] = [
     Anomaly {
         name: "G0",
@@ -55,10 +55,10 @@ const ANOMALIES: [Anomaly; 8] = [
     },
 ];
 
-/// How many cycles of a kind are looked at for the shortest.
+/// How many cycles of one kind to examine when searching for the shortest.
 const TRIES: usize = 50;
 
-/// Reports the worst kind of cycle, by the shortest example that was found.
+/// Reports the most severe kind of cycle, with the shortest example found.
 pub fn find(history: &History, finding: &mut Finding) {
     let graph = Graph::new(history);
     let edges = |why| graph.edges.iter().flatten().filter(|(_, w)| *w == why).count() as u64;
@@ -98,7 +98,8 @@ fn example(graph: &Graph, anomaly: &Anomaly) -> Option<Vec<(usize, Why)>> {
     shortest
 }
 
-/// The shortest way from one node to another within a knot: each node with the kind of the edge that leaves it.
+/// Returns the shortest path between two nodes of a strongly connected component. Each node is paired with the kind of
+/// its outgoing edge.
 fn path(
     graph: &Graph,
     from: usize,
@@ -130,7 +131,7 @@ fn path(
     None
 }
 
-/// `c1/4 {...} -ww-> c2/7 {...} -rw-> (back)`; moments are left out.
+/// Formats a cycle as `c1/4 [...] -Ww-> c2/7 [...] -Rw-> (back to the first)`, omitting the time nodes.
 fn told(history: &History, cycle: &[(usize, Why)]) -> String {
     let mut text = String::new();
     for (node, why) in cycle {

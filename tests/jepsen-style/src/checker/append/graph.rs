@@ -1,18 +1,18 @@
-//! Who depends on whom.
+//! The dependency graph between transactions.
 
 use super::{End, Nanos, Txn};
 use std::collections::{BTreeMap, HashMap};
 
-/// Why one transaction comes before another.
+/// The reason why one transaction precedes another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Why {
-    /// It appended the element before.
+    /// The first appended the element before the second's.
     Ww,
-    /// It appended the last element that the other read.
+    /// The first appended the last element that the second read.
     Wr,
-    /// It read a list before the other appended.
+    /// The first read a list before the second appended to it.
     Rw,
-    /// It was over before the other began; also between the moments themselves.
+    /// The first finished before the second began. Also used between time nodes.
     RealTime,
 }
 
@@ -23,7 +23,7 @@ pub struct History<'a> {
     pub appended: &'a HashMap<(u32, u64), usize>,
 }
 
-/// Edges from each node to later ones. The first nodes are the transactions; behind them come moments.
+/// The outgoing edges of each node. The first nodes are the transactions, and the rest are time nodes.
 pub struct Graph {
     pub edges: Vec<Vec<(usize, Why)>>,
 }
@@ -80,8 +80,9 @@ impl Graph {
         }
     }
 
-    /// An edge for each pair would be too many: a chain of moments stands for them. A transaction leads to the moment
-    /// of its end, a moment to the next, and to those that began after it.
+    /// Adds the real-time order. One edge per pair would be quadratic, so this uses a chain of time nodes. Each
+    /// transaction points to the node for its end, and each time node points to the next and to the transactions that
+    /// began after it.
     fn real_time(&mut self, txns: &[Txn]) {
         let mut ends: Vec<(Nanos, usize)> = txns
             .iter()
@@ -106,8 +107,8 @@ impl Graph {
         }
     }
 
-    /// Groups of nodes of which each can be reached from each, by edges that `allowed` lets through; only groups of more
-    /// than one. Tarjan's algorithm, without recursion.
+    /// Returns the strongly connected components with more than one node, using only the edges that `allowed` accepts.
+    /// This is Tarjan's algorithm without recursion.
     pub fn knots(&self, allowed: impl Fn(Why) -> bool) -> Vec<Vec<usize>> {
         let mut tarjan = Tarjan::new(self.edges.len());
         let mut knots = Vec::new();
@@ -130,7 +131,7 @@ impl Graph {
                     tarjan.leads_to(node, *to);
                 }
                 if let Some((offset, to)) = descend {
-                    // The edge is looked at again on the way back, when it is known how far `to` leads.
+                    // Revisit this edge after the descent, when the lowlink of `to` is known.
                     work.push((node, offset));
                     work.push((to, 0));
                     tarjan.enter(to);
@@ -180,7 +181,7 @@ impl Tarjan {
         }
     }
 
-    /// The group that is complete with `node`, if it is one of more than one.
+    /// Pops the component whose root is `node`, and returns it if it has more than one node.
     fn leave(&mut self, node: usize) -> Option<Vec<usize>> {
         if Some(self.low[node]) != self.index[node] {
             return None;

@@ -1,15 +1,15 @@
-//! Serializability of transactions that append to lists and read them.
+//! Checks the serializability of transactions that append to lists and read them.
 //!
-//! A list shows its own history: the order of its elements is the order of the appends, and a read shows how many of them it
-//! saw. From this follow the dependencies between transactions, without guessing:
+//! A list records its own history: the order of its elements is the order of the appends, and a read shows which of
+//! them it saw. This determines the dependencies exactly. Transaction B depends on A in these cases:
 //!
-//! * *ww*: appended the next element of a list;
-//! * *wr*: read a list whose last element the other appended;
-//! * *rw*: read a list before the other appended its next element;
-//! * *real time*: began after the other's end was known.
+//! * *ww*: B appended the element that follows A's.
+//! * *wr*: B read a list whose last element A appended.
+//! * *rw*: A read a list before B appended its next element.
+//! * *real time*: B began after A's commit was acknowledged.
 //!
-//! A cycle of dependencies means that no order of the transactions explains what was seen. The names of the anomalies are
-//! Adya's, as far as they can be told apart from lists.
+//! A dependency cycle means that no serial order explains the observations. Anomalies use Adya's names, as far as lists
+//! can distinguish them.
 
 mod cycles;
 mod graph;
@@ -29,26 +29,26 @@ pub enum Step {
 /// How a transaction ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
-    /// Its commit was acknowledged.
+    /// The commit was acknowledged.
     Committed,
-    /// Its commit was never asked for.
+    /// `COMMIT` was never sent.
     Aborted,
-    /// Its commit was asked for; what became of it is not known.
+    /// `COMMIT` was sent, but its outcome is unknown.
     Unknown,
 }
 
 /// One transaction.
 #[derive(Clone, Debug)]
 pub struct Txn {
-    /// Who ran it: for messages.
+    /// Identifies the transaction in messages.
     pub who: String,
-    /// What it did, and saw.
+    /// The appends and the reads with their results.
     pub steps: Vec<Step>,
-    /// How it ended.
+    /// How the transaction ended.
     pub end: End,
-    /// Just before its first step was sent.
+    /// The time just before the first step was sent.
     pub invoked: Nanos,
-    /// When the acknowledgement of its commit had arrived; without meaning unless it is [`End::Committed`].
+    /// The time at which the commit was acknowledged. Meaningful only for [`End::Committed`].
     pub returned: Nanos,
 }
 
@@ -68,7 +68,7 @@ impl Txn {
     }
 }
 
-/// Checks all transactions of a run against each other and against the lists as they were in the end.
+/// Checks all transactions of a run against each other and against the final lists.
 pub fn check(txns: &[Txn], last: &BTreeMap<u32, Vec<u64>>) -> Finding {
     let count = |end| txns.iter().filter(|txn| txn.end == end).count() as u64;
     let mut finding = Finding::new("list append", count(End::Committed));
@@ -89,7 +89,7 @@ pub fn check(txns: &[Txn], last: &BTreeMap<u32, Vec<u64>>) -> Finding {
     own_appends(txns, &mut finding);
     let orders = orders(txns, last, &mut finding);
     values(txns, &orders, &appended, &mut finding);
-    // Where lists contradict each other, dependencies mean nothing.
+    // Dependencies are meaningless if the lists contradict each other.
     if finding.outcome == super::Outcome::Holds {
         let history = graph::History {
             txns,
@@ -101,7 +101,7 @@ pub fn check(txns: &[Txn], last: &BTreeMap<u32, Vec<u64>>) -> Finding {
     finding
 }
 
-/// A transaction sees its own appends.
+/// Checks that each transaction sees its own appends.
 fn own_appends(txns: &[Txn], finding: &mut Finding) {
     for txn in txns.iter().filter(|txn| txn.end == End::Committed) {
         let mut expected: BTreeMap<u32, (Option<&[u64]>, Vec<u64>)> = BTreeMap::new();
@@ -126,8 +126,8 @@ fn own_appends(txns: &[Txn], finding: &mut Finding) {
     }
 }
 
-/// The order of each list's elements: as it was in the end, which every read must have seen the beginning of (but for the
-/// reader's own appends, which are in it too once it has committed).
+/// Returns the order of each list's elements, which is their final order. Checks that every committed read is a prefix
+/// of the final list.
 fn orders(txns: &[Txn], last: &BTreeMap<u32, Vec<u64>>, finding: &mut Finding) -> BTreeMap<u32, Vec<u64>> {
     for (list, elements) in last {
         let distinct: BTreeSet<&u64> = elements.iter().collect();
@@ -153,8 +153,8 @@ fn orders(txns: &[Txn], last: &BTreeMap<u32, Vec<u64>>, finding: &mut Finding) -
     last.clone()
 }
 
-/// Every acknowledged append is in its list; every element in a list was appended by somebody who may have committed; and
-/// nobody read the middle of a transaction.
+/// Checks that every acknowledged append is in its list, that every element was appended by a transaction that may have
+/// committed, and that no read saw an intermediate state of another transaction.
 fn values(
     txns: &[Txn],
     orders: &BTreeMap<u32, Vec<u64>>,
@@ -170,7 +170,7 @@ fn values(
             finding.violated(format!("lost: {} appended {append:?}", txn.who));
         }
     }
-    // All or nothing, also of a transaction of unknown end.
+    // A transaction with an unknown outcome must still be atomic.
     for txn in txns.iter().filter(|txn| txn.end == End::Unknown) {
         let present = txn.appends().filter(|append| there.contains(append)).count();
         if present != 0 && present != txn.appends().count() {

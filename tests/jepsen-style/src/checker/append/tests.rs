@@ -1,4 +1,4 @@
-//! Histories that serial executions make, and one for each thing that must not be.
+//! Tests the list append checker with serial histories and with one history per anomaly.
 
 use super::*;
 use crate::checker::Outcome;
@@ -15,8 +15,7 @@ fn read(list: u32, elements: &[u64]) -> Step {
     }
 }
 
-/// A transaction that committed within a time of its own unless the test says otherwise: all at once, so that real time
-/// says nothing.
+/// Returns a committed transaction. By default all transactions overlap, so real time imposes no order.
 fn txn(who: &str, steps: &[Step]) -> Txn {
     Txn {
         who: who.to_owned(),
@@ -204,7 +203,7 @@ fn an_append_before_an_older_one_is_wrong_in_real_time() {
     violates("G0 in real time", &txns, &last(&[(1, &[2, 1])]));
 }
 
-/// Transactions executed one after the other, told as if they had overlapped.
+/// Executes random transactions serially, and gives them overlapping invocation times.
 fn serial(seed: u64, count: u64) -> (Vec<Txn>, BTreeMap<u32, Vec<u64>>) {
     let mut rng = Rng::new(seed);
     let mut lists: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
@@ -260,7 +259,7 @@ fn a_read_that_misses_its_last_element_is_always_found() {
     for seed in 0..30 {
         let (mut txns, lists) = serial(seed, 400);
         let mut rng = Rng::new(seed);
-        // One whose list was last appended to by somebody whose end was known before.
+        // Choose a read whose last element was committed before the read began.
         let appended: HashMap<(u32, u64), (End, Nanos)> = txns
             .iter()
             .flat_map(|txn| txn.appends().map(|append| (append, (txn.end, txn.returned))))

@@ -8,7 +8,8 @@ use crate::decide::cluster::{ClusterAction, CoordinatorView};
 use crate::ids::NodeId;
 use std::time::Duration;
 
-/// The primary yields only to a running standby. The order must not take effect much later, when that node returns.
+/// Waits for the primary to step down, which it does only for a running standby. The wait is limited, so that the
+/// request cannot take effect much later, when that node returns.
 pub(super) fn yielding(view: &CoordinatorView<'_>, holder: NodeId, order: &FailoverOrder) -> Step {
     let limit = Duration::from_millis(view.state.settings.switchover_deadline_ms);
     let waited = Duration::from_millis(view.wall.0.saturating_sub(order.since.0));
@@ -22,7 +23,8 @@ pub(super) fn yielding(view: &CoordinatorView<'_>, holder: NodeId, order: &Failo
     Step::Wait(wait.until(view.now.plus(limit.saturating_sub(waited)), failure))
 }
 
-/// An order that stays blocked must not keep the cluster without a primary. It fails, and any eligible node is promoted.
+/// Promotes the requested node. A request that stays blocked must not leave the cluster without a primary, so it fails
+/// at its deadline and any eligible node is promoted.
 pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, order: &FailoverOrder) -> Step {
     let wait = Wait::blocked(failover::replace(view, ended));
     let mut actions = wait.decision.actions.iter();

@@ -1,6 +1,7 @@
-//! The procedures that the coordinator executes. Each kind has a pure step function, and [`Runner`] does the rest.
+//! The procedures that the coordinator executes. Each kind has a pure step function, and [`Runner`] handles deadlines
+//! and errors.
 //!
-//! No step function grants an epoch on its own terms: every grant passes the promotion gate.
+//! No step function bypasses the promotion gate to grant an epoch.
 
 mod manual_failover;
 mod password_rotation;
@@ -29,7 +30,7 @@ use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
 use step::Step;
 
-/// What the coordinator knows about the primary.
+/// The state of the primary, as the coordinator has assessed it.
 #[derive(Clone, Copy)]
 pub(super) enum Primary<'a> {
     /// The cluster is bootstrapping, or is a standby cluster.
@@ -55,7 +56,8 @@ enum Procedure<'a> {
 }
 
 impl<'a> Procedure<'a> {
-    /// The procedure that has stopped the cluster on an operator's request, so that no failover must restart it.
+    /// Returns the procedure that has stopped the cluster at an operator's request, if any. No failover may then
+    /// restart it.
     fn stopping(state: &'a ClusterState) -> Option<Procedure<'a>> {
         let restore = state.restores.running.as_ref().map(Procedure::Restore);
         restore
@@ -63,7 +65,7 @@ impl<'a> Procedure<'a> {
             .or_else(|| state.stands_still().map(Procedure::PgUpgrade))
     }
 
-    /// The procedure that is changing or stopping the primary.
+    /// Returns the procedure that is changing or stopping the primary, if any.
     fn in_control(state: &'a ClusterState, primary: Primary<'_>) -> Option<Procedure<'a>> {
         match primary {
             Primary::None => {
@@ -79,7 +81,7 @@ impl<'a> Procedure<'a> {
         }
     }
 
-    /// The procedures that leave the primary running, in order of precedence.
+    /// Returns the procedures that leave the primary running, in order of precedence.
     fn others(
         state: &'a ClusterState,
         primary: Primary<'_>,
@@ -106,7 +108,7 @@ impl<'a> Procedure<'a> {
             .chain(state.restart.as_ref().map(Procedure::Restart))
     }
 
-    /// The record whose error the coordinator maintains.
+    /// Returns the key of the record whose error the coordinator maintains.
     fn key(self) -> Option<ProcedureKey> {
         let (kind, request) = match self {
             Procedure::Restore(restore) => (ProcedureKind::Restore, restore.id.clone()),
@@ -162,7 +164,7 @@ impl<'a> Procedure<'a> {
         }
     }
 
-    /// The rule and the command that end the procedure as failed. `None` if only an operator may end it.
+    /// Returns the rule and the command that end the procedure as failed; `None` if only an operator may end it.
     fn failure(self, why: String, at: WallTime) -> Option<(&'static str, Command)> {
         Some(match self {
             Procedure::Switchover(running) => {

@@ -76,7 +76,7 @@ pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, phase: Up
     )))
 }
 
-/// A coordinator that has just begun has not heard of anybody yet.
+/// A new coordinator has received no reports yet, so it first waits for the full timeout.
 fn is_silent(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let since = view.memory.epoch_since;
     since.is_some_and(|since| view.now.since(since) >= SILENT)

@@ -14,7 +14,7 @@ use crate::schedule::Schedule;
 use crate::time::WallTime;
 use crate::view::{PrimaryView, Server};
 
-/// Orders what `pgctl restart --pending` would, at the time of `restart_schedule`.
+/// Requests the equivalent of `pgctl restart --pending` when `restart_schedule` is due.
 pub(in crate::decide::cluster) fn by_schedule(
     view: &CoordinatorView<'_>,
     holder: NodeId,
@@ -105,7 +105,7 @@ fn restarting(view: &CoordinatorView<'_>, holder: NodeId, order: &RestartOrder, 
     let is_back = if node == holder {
         serves(view, holder)
     } else if view.state.delay_ms(node) > 0 {
-        // It streams again only after it has replayed the WAL that it holds back.
+        // A delayed standby streams again only after it has replayed its delayed WAL.
         let pg = report.and_then(|report| report.pg.as_ref());
         pg.is_some_and(|pg| matches!(pg.server, Server::Standby(_)))
     } else {
@@ -124,7 +124,7 @@ fn restarting(view: &CoordinatorView<'_>, holder: NodeId, order: &RestartOrder, 
         )),
         Some(_) if is_back => done(),
         None if node == holder && !order.in_place => switch_over(view, order),
-        // Its agent was restarted afterward, and no longer reports the restart.
+        // The node's agent was restarted afterward, and no longer reports the restart.
         None if node == holder && stopped && is_back => done(),
         None if node == holder && !stopped && report.is_some() => {
             Step::Fail(format!("node \"{name}\" was not restarted"))
@@ -165,7 +165,8 @@ fn blocked(reason: Reason) -> Wait {
     Wait::blocked(Decision::wait("restart-blocked", reason))
 }
 
-/// The primary's turn in a scheduled restart gets one more window, because slow standbys may have used up the first.
+/// Returns whether a scheduled restart is too late to switch over. The primary's step gets a window of its own, because
+/// slow standbys may have used up the first.
 fn has_missed_its_window(view: &CoordinatorView<'_>, order: &RestartOrder) -> bool {
     let key = ProcedureKey::new(ProcedureKind::Restart, &order.request);
     let turn_began = view.state.procedures.find(&key).map(|record| record.step_since);
@@ -175,7 +176,7 @@ fn has_missed_its_window(view: &CoordinatorView<'_>, order: &RestartOrder) -> bo
     })
 }
 
-/// The old primary restarts when it rejoins as a standby.
+/// Restarts the primary by a switchover. Its server restarts when it rejoins as a standby.
 fn switch_over(view: &CoordinatorView<'_>, order: &RestartOrder) -> Step {
     const ID: &str = "another-node-takes-over";
     let request = order.switchover();
@@ -183,7 +184,7 @@ fn switch_over(view: &CoordinatorView<'_>, order: &RestartOrder) -> Step {
     if let Some(last) = last.filter(|last| last.request == request) {
         return Step::Fail(format!("could not switch over: {}", last.message));
     }
-    // The state repeats its first answer to a request, so the switchover cannot be requested again.
+    // A repeated request gets its first result, so the switchover cannot be requested again.
     match view.state.requests.iter().find(|(seen, _)| *seen == request) {
         Some((_, Err(rejected))) => return Step::Fail(format!("could not switch over: {rejected}")),
         Some((_, Ok(_))) => {
@@ -212,7 +213,8 @@ fn switch_over(view: &CoordinatorView<'_>, order: &RestartOrder) -> Step {
     }
 }
 
-/// Standbys first. A primary that is restarted where it is comes before them: what it has lowered they may lower only then.
+/// Chooses the next node to restart, normally standbys first. With an in-place restart the primary goes first, because
+/// standbys can lower a parameter only after the primary has.
 fn whose_turn(view: &CoordinatorView<'_>, holder: NodeId, order: &RestartOrder) -> Result<NodeId, Reason> {
     let standbys: Vec<NodeId> = order
         .left
@@ -240,13 +242,13 @@ fn whose_turn(view: &CoordinatorView<'_>, holder: NodeId, order: &RestartOrder) 
     })
 }
 
-/// Whether a node is the primary and lets clients in.
+/// Returns whether the lease holder is a primary that accepts writes.
 fn serves(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
     primary(view, holder).is_some() && view.state.promotion.is_some()
 }
 
-/// What the primary has lowered is in its WAL, where it has begun its epoch. A standby that starts before it has read that starts with
-/// what was.
+/// Returns whether a standby has replayed the start of the epoch, where the primary logged its lowered parameters. A
+/// standby that restarts earlier starts with the old values.
 fn has_replayed_the_start(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let pg = view.fresh(node).and_then(|report| report.pg.as_ref());
     match (pg.map(|pg| &pg.server), view.state.granted_at) {
@@ -262,7 +264,7 @@ fn primary<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Option<&'a Prim
     }
 }
 
-/// Whether commits go on while a standby is away, or could not in any case.
+/// Returns whether commits can continue while `node` is down, or would block whichever standby is restarted.
 fn can_be_spared(view: &CoordinatorView<'_>, holder: NodeId, node: NodeId) -> bool {
     let Some(rule) = view.state.sync_rule().filter(|rule| rule.members.contains(&node)) else {
         return true;

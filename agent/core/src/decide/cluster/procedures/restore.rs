@@ -71,7 +71,7 @@ fn commit(
     };
     let mut released = round.released.clone();
     for (node, release) in &mut released {
-        // What the others have is from before the restore, however far it reaches.
+        // The other nodes' positions are from before the restore, however far ahead they are.
         release.left_out = *node != running.node;
     }
     let change = EpochChange {

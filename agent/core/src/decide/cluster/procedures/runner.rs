@@ -14,13 +14,13 @@ use std::time::Duration;
 /// How long after its time a scheduled procedure may still start, in milliseconds.
 pub(super) const WINDOW_MS: u64 = 10 * 60 * 1_000;
 
-/// One pass over the procedures in progress. It keeps nothing, so any coordinator can continue them.
+/// One pass over the procedures in progress. It keeps no state between passes, so any coordinator can continue them.
 pub(in crate::decide::cluster) struct Runner<'a> {
     view: &'a CoordinatorView<'a>,
     primary: Primary<'a>,
-    /// What the procedures that did not decide are waiting for.
+    /// The checks that the waiting procedures are blocked on.
     reasons: Vec<Reason>,
-    /// A change of a recorded error.
+    /// A pending update of a procedure's recorded error.
     report: Option<Command>,
 }
 
@@ -34,12 +34,12 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// The decision of the procedure that is changing or stopping the primary, if there is one.
+    /// Returns the decision of the procedure that is changing or stopping the primary, if there is one.
     pub fn control(&mut self) -> Option<Decision<ClusterAction>> {
         self.run(Procedure::in_control(&self.view.state, self.primary)?)
     }
 
-    /// The first action of the other procedures. One that waits holds up no other.
+    /// Returns the first action of the other procedures. A waiting procedure does not delay the others.
     pub fn advance(&mut self) -> Option<Decision<ClusterAction>> {
         Procedure::others(&self.view.state, self.primary).find_map(|procedure| {
             let decision = self.run(procedure)?;
@@ -100,7 +100,7 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// The pause or the conflict that holds back new work.
+    /// Returns the pause or the conflict that blocks new work, if any.
     fn held(&self, procedure: Procedure<'_>) -> Option<String> {
         let (state, key) = (&self.view.state, procedure.key()?);
         if state.pause.is_some() {
@@ -143,7 +143,7 @@ impl<'a> Runner<'a> {
         Decision::act(rule, ClusterAction::Propose(command))
     }
 
-    /// Makes the procedure's record show `error`, by the policy of [`Retry`].
+    /// Queues an update of the procedure's record to `error`, following the policy of [`Retry`].
     fn record(&mut self, procedure: Procedure<'_>, error: Option<StepError>, deadline: Option<Duration>) {
         let procedures = &self.view.state.procedures;
         let Some(record) = procedure.key().and_then(|key| procedures.find(&key)) else {

@@ -13,7 +13,7 @@ pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, planned: &Planned
     if planned.to == Some(holder) {
         return Step::Fail("the target is already the primary".to_owned());
     }
-    // The state answers a repeated request as it did the first time.
+    // A repeated request gets its first result, so a rejected switchover cannot be retried.
     let mut requests = view.state.requests.iter();
     if let Some((_, Err(refusal))) = requests.find(|(request, _)| *request == planned.becomes()) {
         return Step::Fail(format!("could not start the switchover: {refusal}"));

@@ -9,7 +9,7 @@ use crate::ids::NodeId;
 use crate::reason::Reason;
 use std::collections::BTreeSet;
 
-/// How a procedure explains that its primary is shutting down.
+/// The texts with which a procedure explains that its primary is shutting down.
 pub(super) struct Shutdown {
     pub rule: &'static str,
     pub reason: &'static str,

@@ -1,4 +1,4 @@
-//! What a step function tells the runner.
+//! The result of a step function, which the coordinator's procedure evaluator executes.
 
 use crate::cluster::{Command, STEP_DEADLINE, StepError};
 use crate::decide::Decision;
@@ -13,7 +13,7 @@ pub(super) enum Step {
     /// The coordinator has nothing to do.
     Idle,
     Act(Decision<ClusterAction>),
-    /// Work that disrupts clients or a node. A pause, a conflict or the schedule can hold it back.
+    /// Work that disrupts clients or a node. A pause, a conflict or the schedule can delay it.
     Start(Start),
     Wait(Wait),
     /// The procedure cannot proceed, for this reason.
@@ -21,7 +21,7 @@ pub(super) enum Step {
 }
 
 pub(super) struct Start {
-    /// The rule and the command that start the work, or what prevents it.
+    /// The rule and the command that start the work, or the condition that prevents it.
     pub command: Result<(&'static str, Command), Wait>,
     /// The scheduled time, if there is one.
     pub due: Option<WallTime>,
@@ -30,7 +30,7 @@ pub(super) struct Start {
 }
 
 pub(super) struct Wait {
-    /// The reasons for `pgctl explain`, and the questions to repeat meanwhile.
+    /// The checks for `pgctl explain`, and any requests to repeat meanwhile.
     pub decision: Decision<ClusterAction>,
     /// `None` while the step makes normal progress.
     pub error: Option<StepError>,
@@ -49,7 +49,7 @@ impl Step {
 }
 
 impl Wait {
-    /// The step is making progress.
+    /// Creates a wait for a step that is making progress.
     pub fn working(decision: Decision<ClusterAction>) -> Wait {
         Wait {
             decision,
@@ -60,7 +60,7 @@ impl Wait {
         }
     }
 
-    /// The closed gates of `decision`, if there are any, are the step's error.
+    /// Creates a wait whose error consists of the blocked checks of `decision`, if there are any.
     pub fn blocked(decision: Decision<ClusterAction>) -> Wait {
         let closed = decision.reasons.iter().filter(|reason| !reason.open);
         let found: Vec<&str> = closed.map(|reason| reason.found.as_str()).collect();
@@ -70,7 +70,8 @@ impl Wait {
         }
     }
 
-    /// The node loop of `node` does the work and retries it. `failure` is the error of its last attempt.
+    /// Creates a wait for work that the node loop of `node` executes and retries. `failure` is the error of its last
+    /// attempt.
     pub fn on_node(
         view: &CoordinatorView<'_>,
         node: NodeId,
@@ -103,7 +104,7 @@ impl Wait {
         self
     }
 
-    /// The error's message, or `otherwise`.
+    /// Returns the error's message, or `otherwise`.
     pub fn obstacle<'a>(&'a self, otherwise: &'a str) -> &'a str {
         self.error.as_ref().map_or(otherwise, |error| &error.message)
     }

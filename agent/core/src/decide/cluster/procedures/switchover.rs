@@ -15,7 +15,7 @@ use crate::view::{ClusterView, NodeReport, Server};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The target may be this much behind when the old primary is told to stop, bytes.
+/// The maximum lag of the target, in bytes, when the old primary is ordered to stop.
 const LAG_ALLOWED: u64 = 16 << 20;
 
 pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, running: &Switchover) -> Step {
@@ -66,7 +66,7 @@ pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, running: &Switcho
     Step::Wait(wait.until(since.plus(limit), failure))
 }
 
-/// The node `wanted`, or else the best standby, if it can take over.
+/// Returns the node `wanted`, or else the best standby, provided that it can be promoted.
 pub(super) fn target(view: &CoordinatorView<'_>, wanted: Option<NodeId>) -> Result<NodeId, Unfit> {
     let age = |node| {
         let (at, _) = view.reports.reports.get(&node)?;
@@ -79,7 +79,7 @@ pub(super) fn target(view: &CoordinatorView<'_>, wanted: Option<NodeId>) -> Resu
     keeps_all_slots(&view.state, &view.reports, to).map(|()| to)
 }
 
-/// The state and the reports, as any node has them.
+/// The inputs of the switchover checks, which every node has.
 struct Known<'a> {
     state: &'a ClusterState,
     reports: &'a ClusterView,
@@ -96,7 +96,7 @@ impl Known<'_> {
     }
 }
 
-/// What must be true before clients are paused, and again before the old primary is stopped.
+/// Evaluates the checks that must pass before clients are paused, and again before the old primary is stopped.
 #[must_use]
 pub fn switchover_checks(
     state: &ClusterState,
@@ -107,7 +107,7 @@ pub fn switchover_checks(
 ) -> Vec<Reason> {
     let view = &Known { state, reports, now };
     if to == holder {
-        // Its server is restarted where it is: it has everything.
+        // In an in-place restart the target is the primary itself, which has all its WAL.
         return vec![free_to_release(view, to)];
     }
     let target = view.name(to);
@@ -187,8 +187,8 @@ pub fn switchover_checks(
     vec![alive, streams, member, free_to_release(view, to)]
 }
 
-/// The old primary stops only once those who must release it could do so at once: an agent that has just restarted
-/// releases nothing for a while, and nobody would be primary for as long.
+/// Checks that the target and a majority of the voters could release the lease immediately. A restarted agent releases
+/// nothing during its quarantine, and the cluster would have no primary for that long.
 fn free_to_release(view: &Known<'_>, to: NodeId) -> Reason {
     const ID: &str = "voters-may-release";
     let free = |node: &NodeId| {
